@@ -13,12 +13,12 @@ use hyper::{Request, StatusCode};
 use super::http::{Reply, problem};
 use chinthe_config::Failure;
 
-/// In bytes. A shorter token could be guessed over the network.
+/// The shortest admin token, in bytes. A shorter one could be guessed over the network.
 const MIN_TOKEN: usize = 16;
-/// In bytes. A longer token does not fit into the head of a request.
+/// The longest admin token, in bytes, so that it fits into the head of a request.
 const MAX_TOKEN: usize = 1024;
-/// Write access for the group, and all access for other users. Operators can share the file as a
-/// group.
+/// The permission bits that the token file must not have: write access for the group, and any
+/// access for other users. The group may read, so that operators can share the file.
 const FORBIDDEN_MODE: u32 = 0o027;
 
 /// The token for changes over TCP. Only its hash is stored. Comparing hashes takes the same time
@@ -48,7 +48,8 @@ pub fn read_token(path: &Path, file: io::Result<File>) -> Result<String, Failure
         )
     };
     let file = file.map_err(unreadable)?;
-    // The mode of the open file: the path could lead to another file by now.
+    // Check the mode of the open file, not that of the path, which could lead to another file by
+    // now.
     let mode = file.metadata().map_err(unreadable)?.permissions().mode() & 0o777;
     if mode & FORBIDDEN_MODE != 0 {
         return Err(Failure::new(
@@ -86,15 +87,16 @@ pub(super) enum Transport {
     Socket(Option<u32>),
 }
 
-/// Checks whether the client has an operator's rights. Returns the operator, as the log names it,
-/// or the refusal.
+/// Checks whether the client has an operator's rights. Returns a description of the operator for
+/// the log, or the reply that refuses the request.
 pub(super) fn authorize<B>(
     request: &Request<B>,
     transport: Transport,
     token: Option<&Token>,
 ) -> Result<String, Box<Reply>> {
     let forbidden = |detail| Box::new(problem(StatusCode::FORBIDDEN, detail));
-    // Browsers send the origin of the page that makes the request. Other programs do not.
+    // Refuse requests that a foreign web page makes through a browser (CSRF). Browsers send the
+    // page's origin; other programs don't.
     let page = request.headers().get(header::ORIGIN);
     if page.is_some_and(|page| !is_own_page(page, transport, request.headers().get(header::HOST))) {
         return Err(forbidden(
@@ -130,14 +132,14 @@ fn unauthorized(detail: &str) -> Reply {
     reply
 }
 
-/// Whether the page came from this server. This is no proof, because a foreign name can resolve to
-/// this address. The token is the proof.
+/// Whether the `Origin` of a browser's request is this server. This alone is no authentication,
+/// because a foreign name can resolve to this address. The token is.
 fn is_own_page(origin: &HeaderValue, transport: Transport, host: Option<&HeaderValue>) -> bool {
     let scheme = match transport {
         Transport::Tcp(_) => "http://",
         Transport::Tls(_) => "https://",
-        // A browser behind a proxy to the socket could send a request of any page with its user's
-        // rights.
+        // Trust no web page on the Unix socket, which needs no token. If a proxy leads to the
+        // socket, any page could otherwise make a browser send requests with an operator's rights.
         Transport::Socket(_) => return false,
     };
     let origin = origin.as_bytes().strip_prefix(scheme.as_bytes());

@@ -1,7 +1,7 @@
 //! Creates the listeners of the admin server: a TCP address and a Unix socket.
 //!
-//! Root may create the socket, in a folder that belongs to the daemon's user. So all files are
-//! accessed through a [`Handle`].
+//! Root may create the socket in a directory that belongs to the daemon's user, who could replace a
+//! path by a link at any time. So all files are accessed through a [`Handle`].
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -18,15 +18,16 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use chinthe_config::Failure;
 use chinthe_config::files::{Handle, Owner};
 
-/// Only the daemon's user and group may connect, because changes over the socket need no token.
+/// The permissions of the admin socket. Only the daemon's user and group may connect, because
+/// changes over the socket need no token.
 const SOCKET_MODE: u32 = 0o660;
 /// The length of the kernel's queue of new connections.
 const BACKLOG: i32 = 64;
 
-/// Why the admin server has no Unix socket. The folder of the socket may have been created.
+/// Why the admin server has no Unix socket. The directory of the socket may have been created.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// Another daemon uses the socket. This is a reason for a warning only.
+    /// Another daemon uses the socket. That causes only a warning.
     #[error("`admin.socket`: another daemon listens on `{}`", .0.display())]
     SocketInUse(PathBuf),
     /// Any other reason.
@@ -80,8 +81,8 @@ impl AsFd for SocketListener {
 }
 
 impl SocketListener {
-    /// Continues the listener that an old daemon has opened with [`bind_socket`]. Fails if its file
-    /// is gone.
+    /// Takes over, in an upgrade, the listener that the old daemon has opened with [`bind_socket`].
+    /// Fails if its file is gone.
     pub fn inherit(listener: UnixListener, path: &Path, owner: Option<Owner>) -> io::Result<Self> {
         let (folder, name) = Handle::folder_of(path)?;
         let file = folder.entry(name, FileType::Socket)?;
@@ -102,7 +103,8 @@ impl SocketListener {
 pub(super) struct SocketRemoval {
     folder: Handle,
     name: OsString,
-    /// By now, the name may belong to the socket of another daemon.
+    /// The socket's own file. It is compared before the removal, because the name may belong to
+    /// another daemon's socket by then.
     file: Handle,
 }
 
@@ -113,14 +115,14 @@ impl Drop for SocketRemoval {
         if inode(fs::symlink_metadata(&path)) == inode(fs::metadata(self.file.path()))
             && !is_in_use(&self.file)
         {
-            // If this fails, the next start replaces the file.
+            // Ignore a failure: the next start replaces a stale socket file.
             let _ = fs::remove_file(path);
         }
     }
 }
 
-/// Listens on a Unix socket. Creates its folder, and replaces a socket on which no process listens.
-/// `owner` is the user and group of the server, if it changes them after this.
+/// Listens on a Unix socket. Creates its directory, and replaces a socket on which no process
+/// listens. `owner` is the user and group that the server will switch to, if it does.
 pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, BindError> {
     let shown = path.display();
     let refused =
@@ -136,7 +138,8 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
             "the path of a socket has at most 107 bytes",
         ));
     }
-    // The server needs a folder of its own to remove the socket's file.
+    // A new directory is given to the server's user, who otherwise couldn't remove the socket's
+    // file at the end.
     let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
     let destination = folder.path().join(name);
     match fs::symlink_metadata(&destination) {
@@ -159,11 +162,12 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
         Err(error) => return Err(failed(error)),
     }
 
-    // Created under a temporary name and then renamed, so that clients always find a socket with
-    // the right permissions.
+    // Create the socket under a temporary name and then rename it, so that clients never find it
+    // with the wrong permissions.
     let temporary = format!("~{}", std::process::id());
     let source = folder.path().join(&temporary);
-    // A killed daemon in a container may have had the same process id.
+    // The temporary name may exist: a killed daemon in a container may have had the same process
+    // id.
     let _ = fs::remove_file(&source);
     let bound = listen(&folder, temporary.as_ref(), owner);
     match bound.and_then(|bound| fs::rename(&source, destination).map(|()| bound)) {
@@ -182,8 +186,8 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
     }
 }
 
-/// Sets the permissions before `listen`, so that no other user can connect in between. Also returns
-/// the socket's file.
+/// Creates a listening Unix socket, and also returns its file. The permissions are set before
+/// `listen`, so that no other user can connect in between.
 fn listen(
     folder: &Handle,
     name: &OsStr,
@@ -198,8 +202,8 @@ fn listen(
     Ok((socket.into(), file))
 }
 
-/// Whether a process listens on the socket. Does not block, even if that process hangs. A socket
-/// without permission to connect counts as in use.
+/// Whether a process listens on the socket. Does not block, even if that process hangs. A socket to
+/// which this process may not connect counts as in use.
 fn is_in_use(file: &Handle) -> bool {
     let connected = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)
         .and_then(|socket| socket.connect(&SockAddr::unix(file.path())?));
@@ -218,7 +222,7 @@ mod tests {
 
     use super::*;
 
-    /// A temporary folder, removed on drop.
+    /// A temporary directory, removed on drop.
     struct Folder(PathBuf);
 
     impl Folder {
@@ -257,7 +261,7 @@ mod tests {
     fn a_socket_without_a_listener_is_replaced() {
         let folder = Folder::new("stale");
         let path = folder.0.join("admin.sock");
-        // Closed but not removed, as after `kill -9`.
+        // Leave a socket file without a listener, as `kill -9` does.
         drop(UnixListener::bind(&path).expect("the path is free"));
         let _bound = bind_socket(&path, None).expect("no process listens there");
         assert!(UnixStream::connect(&path).is_ok());

@@ -28,15 +28,19 @@ use super::{operator_api, tls};
 use crate::status::{ConnectionList, Status};
 use chinthe_config::{ErrorReport, Failure};
 
-/// For one request with its complete reply. A healthy node needs milliseconds.
+/// The timeout for one request with its complete reply. A healthy node needs milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a reload or an upgrade: longer than the node waits for the result.
+/// The client's timeout for a reload or an upgrade. It is longer than the node's own, so that the
+/// node can still reply.
 const RELOAD_TIMEOUT: Duration = operator_api::RELOAD_TIMEOUT.saturating_add(REQUEST_TIMEOUT);
-/// For the next part of an event stream. A node sends a comment every 10 s if there is no event.
+/// The timeout for the next part of an event stream. A node sends a comment every 10 s if there is
+/// no event.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(40);
-/// In bytes. The status of 1000 backends seen by 100 members has about 3 MB.
+/// The largest reply that the client reads, in bytes. The status of 1000 backends seen by 100
+/// members has about 3 MB.
 const MAX_REPLY: usize = 16 << 20;
-/// In bytes; more than all events that a node stores.
+/// The most bytes that the client buffers for an incomplete event. That is more than all events
+/// that a node stores.
 const MAX_EVENT: usize = 8 << 20;
 
 const DEFAULT_PORT: u16 = 7781;
@@ -78,7 +82,7 @@ impl FromStr for Target {
         }
         let authority = uri.authority().ok_or_else(invalid)?;
         let host = authority.host();
-        // An authority with a user name does not start with the host.
+        // This also refuses a URL with a user name, whose authority does not start with the host.
         let port = match authority.as_str().strip_prefix(host).ok_or_else(invalid)? {
             "" => DEFAULT_PORT,
             rest => rest
@@ -105,7 +109,7 @@ impl Display for Target {
     }
 }
 
-/// An IPv6 address gets brackets.
+/// A host as it is written in a URL: an IPv6 address gets brackets.
 fn url_host(host: &str) -> String {
     if host.contains(':') {
         format!("[{host}]")
@@ -120,17 +124,17 @@ pub enum ClientError {
     /// The node replied with an error.
     #[error("the node at `{target}` {}", refusal(*.status, .detail))]
     Refused {
-        /// The node.
+        /// The admin server that has replied.
         target: Target,
         /// The status of the reply.
         status: StatusCode,
-        /// The reason that the node gives, or nothing.
+        /// The reason that the node gives; empty if it gives none.
         detail: String,
     },
-    /// The node has not reloaded, upgraded or adopted, and reports why.
+    /// The node has declined a reload, an upgrade or an `adopt`, and reports why.
     #[error(transparent)]
     Declined(ErrorReport),
-    /// There is no complete reply of a node.
+    /// No complete reply has arrived, or it is not that of a chinthe node.
     #[error(transparent)]
     Failed(#[from] Failure),
 }
@@ -240,8 +244,8 @@ pub fn reload(
     )
 }
 
-/// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is
-/// the running one.
+/// Upgrades a node: replaces its daemon by the installed binary. With `if_new`, the node only
+/// reloads if that binary is already running.
 pub fn upgrade(
     target: &Target,
     token: Option<&str>,
@@ -276,7 +280,8 @@ fn request_change<T: DeserializeOwned>(
     }
 }
 
-/// Passes each event with an id above `after` to `handle`, until that breaks. Blocks.
+/// Follows a node's event stream, and passes each event with an id above `after` to `handle`.
+/// Blocks until `handle` returns `Break`, or the stream fails.
 pub fn follow_events(
     target: &Target,
     after: u64,
@@ -346,7 +351,7 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
     let runtime =
         runtime.map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?;
     let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
-    // Does not wait for a name that is still being resolved.
+    // Unlike a drop of the runtime, this doesn't wait for a DNS lookup that is still running.
     runtime.shutdown_background();
     result
 }
@@ -429,7 +434,7 @@ async fn send(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| not_a_node(target, &error))?;
-    // The connection transfers the data. The reply reports its errors.
+    // Hyper's connection has to be polled to transfer the data. Its errors also show in the reply.
     tokio::task::spawn_local(connection);
     let reply = sender
         .send_request(request)
@@ -454,7 +459,7 @@ async fn send(
     })
 }
 
-/// The second half of a sentence that begins with the node.
+/// The end of the error message "the node at … ", for a reply with this status and detail.
 fn refusal(status: StatusCode, detail: &str) -> String {
     if detail.is_empty() {
         format!("answers {status}")
@@ -489,7 +494,7 @@ fn connect_error(target: &Target, error: &io::Error) -> Failure {
     Failure::new(format!("cannot connect to `{target}`: {reason}"), hint)
 }
 
-/// Finds the events in parts of an event stream.
+/// An incremental parser for a stream of server-sent events.
 #[derive(Debug, Default)]
 struct EventParser {
     /// The beginning of an event whose end has not arrived.
@@ -497,8 +502,8 @@ struct EventParser {
 }
 
 impl EventParser {
-    /// The events that are complete with `data`. Other blocks of the stream, such as comments, are
-    /// skipped.
+    /// Adds the next bytes of the stream, and returns the events that they complete. Other blocks
+    /// of the stream, such as comments, are skipped.
     fn push(&mut self, data: &[u8]) -> Vec<Event> {
         self.buffer.extend_from_slice(data);
         let mut events = Vec::new();

@@ -30,7 +30,7 @@ pub(super) struct Context {
 pub(super) struct Client {
     pub(super) transport: Transport,
     pub(super) access: Access,
-    /// Limits the clients of the same listener that follow the events.
+    /// Limits how many clients of the same listener can follow the event stream at once.
     pub(super) subscribers: Arc<Semaphore>,
     /// When the client last sent a request or took an event.
     pub(super) last_active: Rc<Cell<Instant>>,
@@ -42,7 +42,7 @@ pub(super) struct Client {
 #[derive(Debug)]
 pub(super) struct RequestCounter(RefCell<BTreeMap<(&'static str, u16), u64>>);
 
-/// Stands for all unknown paths, so that clients cannot create metric series.
+/// The label for all unknown paths. They share one, so that clients cannot create metric series.
 const OTHER: &str = "other";
 
 impl RequestCounter {

@@ -13,18 +13,19 @@ use crate::status::{ConnectionList, Status, Summary};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::ErrorReport;
 
-/// The daemon as this server uses it. The methods run on the server's thread and must not block. If
-/// the daemon is too busy for a change, it drops the sender of the result. `operator` names the
-/// client for the log.
+/// The daemon as the admin server uses it. The methods run on the server's thread and must not
+/// block. If the daemon is too busy for a change, it drops the sender of the result. `operator`
+/// names the client for the log.
 pub trait Daemon {
-    /// Asks the control loop for its current state. The result arrives when the methods below have
-    /// it.
+    /// Asks the control loop for a fresh snapshot of its state. The receiver completes when
+    /// [`status`](Self::status) and the other methods use that snapshot.
     fn refresh(&self) -> oneshot::Receiver<()> {
         oneshot::channel().1
     }
     /// The cluster as this node sees it.
     fn status(&self) -> Status;
-    /// What the health endpoints need. A real daemon builds it in less time than the status.
+    /// The part of the status that the health endpoints need. A real daemon builds it in less time
+    /// than the whole status.
     fn summary(&self) -> Summary {
         self.status().into()
     }
@@ -48,10 +49,11 @@ pub trait Daemon {
     ) -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on the nodes of `scope`.
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult>;
-    /// Replaces the daemon by the installed program. With `if_new` it only reloads if that is the
-    /// running one.
+    /// Replaces the daemon by the installed binary. With `if_new`, it only reloads if that binary
+    /// is already running.
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult>;
-    /// Set while another daemon accepts the clients of the same listeners.
+    /// True while the server must not accept clients, because another daemon accepts on the same
+    /// listeners during an upgrade.
     fn pause(&self) -> watch::Receiver<bool> {
         watch::channel(false).1
     }
@@ -69,11 +71,12 @@ pub struct Sources {
     pub events: EventLog,
     /// Required for changes over TCP. Without a token, TCP clients can only read.
     pub token: Option<Token>,
-    /// Requests over TCP for other names are refused.
+    /// The host names of this node. Requests over TCP with another `Host` are refused.
     pub names: HostNames,
 }
 
-/// The overrides of the target after the change.
+/// The result of setting an override: all overrides of the same backend, node or VIP after the
+/// change.
 pub type OverrideResult = Result<OverrideList, OverrideRefused>;
 
 /// The result of a reload. After an error, the node keeps its old configuration.
@@ -88,7 +91,7 @@ pub struct AdoptRequest {
     pub undo: bool,
 }
 
-/// A sentence for the operator, or why the VIP stays where it is.
+/// The result of `chinthe adopt`: a sentence for the operator, or why the VIP stays where it is.
 pub type AdoptResult = Result<String, ErrorReport>;
 
 /// Why a valid request for an override was refused.
@@ -110,7 +113,7 @@ pub enum ReloadScope {
     Node,
     /// All nodes, or none if one refuses.
     Cluster {
-        /// The names of the nodes that are neither asked nor waited for.
+        /// The names of the nodes that are left out: they are neither asked nor waited for.
         without: Vec<String>,
     },
 }
@@ -130,5 +133,5 @@ pub struct Reloaded {
     pub other_admin_listeners: Vec<String>,
 }
 
-/// Path, status code, number of requests.
+/// The admin server's request counts: path, status code and number of requests.
 pub type RequestCounts = Vec<(&'static str, u16, u64)>;

@@ -21,18 +21,18 @@ use tokio::time::{Instant, timeout};
 
 use crate::telemetry::Record;
 
-/// A node stores this many events.
+/// A node stores this many of its latest events.
 const MAX_EVENTS: usize = 1000;
-/// The limit for each listener.
+/// How many clients of one listener can follow the event stream at once.
 pub(super) const MAX_SUBSCRIBERS: usize = 32;
-/// After this time a browser connects again, in milliseconds.
+/// How long a browser waits before it reconnects to the event stream, in milliseconds.
 const RETRY_MS: u32 = 1000;
 
 /// An event in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// Microseconds of the Unix epoch, or more if that id is taken. So ids ascend even across
-    /// restarts.
+    /// The event's time in microseconds since the Unix epoch, or more if that id is taken. So ids
+    /// ascend even across restarts.
     pub id: u64,
     /// `timestamp`, `level`, `event`, and the fields of this kind of event.
     #[serde(flatten)]
@@ -46,12 +46,12 @@ pub struct EventList {
     pub node: String,
     /// How many events the node lost since its start because they came too fast.
     pub dropped: u64,
-    /// The oldest first.
+    /// The events, the oldest first.
     pub events: Vec<Event>,
 }
 
-/// The latest events. Clones share them. Each also has its fields as a line of JSON, so that
-/// [`save`](Self::save) takes little time.
+/// The latest events of this node. Clones share them. Each event is also stored as a line of JSON,
+/// so that [`save`](Self::save) takes little time during an upgrade.
 #[derive(Debug, Clone, Default)]
 pub struct EventLog(watch::Sender<VecDeque<(Arc<Event>, String)>>);
 
@@ -72,7 +72,7 @@ impl EventLog {
         });
     }
 
-    /// The events for a new daemon, one on each line.
+    /// The events as one line of JSON each, for the new daemon of an upgrade.
     pub fn save(&self) -> String {
         self.0
             .borrow()
@@ -81,7 +81,7 @@ impl EventLog {
             .collect()
     }
 
-    /// The events with a higher id.
+    /// The stored events with an id above `id`.
     pub(super) fn after(&self, id: u64) -> Vec<Arc<Event>> {
         let events = self.0.borrow();
         let first = events.partition_point(|(event, _)| event.id <= id);
@@ -91,7 +91,8 @@ impl EventLog {
             .collect()
     }
 
-    /// Subscribes to the events with a higher id. `None` if there are too many `subscribers`.
+    /// Subscribes to the events with an id above `after`. `None` if there are too many
+    /// `subscribers`.
     pub(super) fn subscribe(
         &self,
         after: u64,
@@ -144,7 +145,7 @@ impl Subscription {
     /// Waits for at least one event.
     async fn next(&mut self) -> String {
         let mut events = self.log.0.subscribe();
-        // Can't fail, because this subscription has a sender.
+        // The wait can't fail, because this subscription keeps the channel's sender alive.
         let _ = events
             .wait_for(|events| {
                 events
@@ -155,7 +156,8 @@ impl Subscription {
         self.read()
     }
 
-    /// The events since the last call; empty if there are none.
+    /// The events since the last call, in the format of server-sent events; empty if there are
+    /// none.
     fn read(&mut self) -> String {
         let mut text = String::new();
         for event in self.log.after(self.last_id) {

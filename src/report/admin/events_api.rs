@@ -11,13 +11,14 @@ use super::events::EventList;
 use super::http::{Reply, is_media_type, json, parameter, problem, streamed};
 
 const EVENT_STREAM: &str = "text/event-stream";
-/// The id of the last event that a browser received before it connects again.
+/// The header in which a reconnecting browser sends the id of the last event that it received.
 const LAST_EVENT_ID: &str = "last-event-id";
 
-/// This many times within the idle timeout, a stream without events sends a comment.
+/// A stream without events sends this many comments within the idle timeout, to keep the connection
+/// open.
 const KEEPALIVES: u32 = 3;
 
-/// Whether the client asks for the stream.
+/// Whether the request's `Accept` header asks for the event stream instead of the list.
 pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
     let accepted = request
         .headers()
@@ -29,7 +30,7 @@ pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
         .any(|range| is_media_type(range, EVENT_STREAM))
 }
 
-/// All stored events, or with `after=ID` the later ones.
+/// Replies with all stored events, or with `after=ID` only the later ones.
 pub(super) fn list(query: &str, context: &Context) -> Reply {
     let Ok(after) = after_parameter(query) else {
         return invalid_id();
@@ -46,7 +47,8 @@ pub(super) fn list(query: &str, context: &Context) -> Reply {
     })
 }
 
-/// The events of [`list`], followed by all new ones.
+/// Replies with a stream of server-sent events: the stored ones as in [`list`], and then each new
+/// one.
 pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context) -> Reply {
     let after = match request.headers().get(LAST_EVENT_ID) {
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),

@@ -13,14 +13,14 @@ use hyper::{Request, StatusCode};
 
 use super::http::{Reply, closing, problem};
 
-/// The names of this node, in lower case. Its IP addresses are not listed: no page can have one as
-/// its name.
+/// The host names of this node, in lower case. IP addresses are always accepted and not listed,
+/// because DNS rebinding needs a name.
 #[derive(Debug, Clone)]
 pub struct HostNames(BTreeSet<String>);
 
 impl HostNames {
-    /// Each of `names` counts with and without a domain: its own one, and those that `resolv_conf`
-    /// adds to short names.
+    /// Accepts `localhost`, and each of `names` in three forms: as it is, without its domain, and
+    /// with each search domain of `resolv_conf`.
     pub fn new(names: &[&str], resolv_conf: &str) -> Self {
         let mut all = BTreeSet::from(["localhost".to_owned()]);
         for name in names {
@@ -34,7 +34,8 @@ impl HostNames {
         Self(all)
     }
 
-    /// The reply to a request for another host. Programs may leave out the host, browsers never do.
+    /// The refusal for a request whose `Host` is not this node; `None` if it is. A request without
+    /// `Host` is accepted, because browsers always send one.
     pub(super) fn refuse<B>(&self, request: &Request<B>) -> Option<Reply> {
         let mut hosts = request
             .headers()
@@ -72,7 +73,7 @@ impl HostNames {
     }
 }
 
-/// See resolv.conf(5).
+/// The domains of the `search` and `domain` lines; see resolv.conf(5).
 fn search_domains(resolv_conf: &str) -> impl Iterator<Item = &str> {
     let lines = resolv_conf.lines().map(str::split_whitespace);
     let domains = lines

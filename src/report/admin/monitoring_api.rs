@@ -18,7 +18,7 @@ use crate::telemetry::MetricsFormat;
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// If the control loop hangs, a sentence that says for how long.
+/// The problem's message if the control loop hangs; otherwise `None`.
 fn control_loop_hang(summary: &Summary) -> Option<String> {
     Some(
         summary
@@ -35,7 +35,8 @@ pub(super) fn livez(context: &Context) -> Reply {
     }
 }
 
-/// With `verbose`, one line for each condition, in the format of Kubernetes' components.
+/// `/readyz`: status 200 if the node is ready. With `verbose` the body has one line for each
+/// condition, in the format of Kubernetes' components.
 pub(super) fn readyz(query: &str, context: &Context) -> Reply {
     let status = context.daemon.summary();
     let hang = control_loop_hang(&status);
@@ -71,7 +72,7 @@ pub(super) fn readyz(query: &str, context: &Context) -> Reply {
     }
 }
 
-/// For load balancers and scripts: status 200 on the holder of the VIP only.
+/// `/active?vip=NAME`, for load balancers and scripts: status 200 only on the holder of the VIP.
 pub(super) fn active(query: &str, context: &Context) -> Reply {
     let Some(name) = parameter(query, "vip") else {
         return problem(

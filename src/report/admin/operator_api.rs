@@ -13,17 +13,20 @@ use super::http::{JSON, Reply, closing, is_media_type, json, parameter, problem}
 use super::overrides::OverrideRequest;
 use chinthe_config::is_name;
 
-/// A valid request for an override has about 200 bytes.
+/// The largest request body, in bytes. A valid request for an override has about 200.
 const MAX_BODY: usize = 4 << 10;
 
-/// The driver normally answers within milliseconds.
+/// How long the server waits for the control loop to set an override. That normally takes
+/// milliseconds.
 const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer than the node waits for keepalived.
+/// How long the server waits for the result of `adopt`. That is longer than the node waits for
+/// keepalived.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(4);
-/// For a list of connections. Shorter than the time for which a client waits.
+/// How long the server waits for the list of connections. That is shorter than the client's
+/// timeout, so that it gets an error message.
 const READ_TIMEOUT: Duration = Duration::from_millis(4500);
-/// Enough for both steps of a reload of all nodes, and shorter than the idle timeout of a
-/// connection.
+/// How long the server waits for a reload or an upgrade. That is enough for both steps of a reload
+/// of all nodes, and shorter than the idle timeout of a connection.
 pub(super) const RELOAD_TIMEOUT: Duration = Duration::from_secs(28);
 
 pub(super) async fn set_override(
@@ -37,7 +40,7 @@ pub(super) async fn set_override(
             "the body must be `application/json`",
         ));
     }
-    // The announced length of the body, before it arrives.
+    // Refuse a body that is too large by its `Content-Length`, before it arrives.
     if request.body().size_hint().lower() > MAX_BODY as u64 {
         return closing(too_large());
     }
@@ -86,7 +89,7 @@ pub(super) async fn adopt(
     }
 }
 
-/// A reload or an upgrade, which `start` passes to the daemon.
+/// Answers a request for a reload or an upgrade. `start` passes it to the daemon.
 pub(super) async fn reload(
     request: &Request<Incoming>,
     start: impl FnOnce() -> oneshot::Receiver<ReloadResult>,
@@ -102,7 +105,7 @@ pub(super) async fn reload(
     }
 }
 
-/// The open connections, for example `?service=myweb`.
+/// Replies with the proxy's open connections: all, or those of one service with `?service=myweb`.
 pub(super) async fn connections(query: &str, daemon: &dyn Daemon) -> Reply {
     let service = parameter(query, "service");
     if let Some(name) = &service
@@ -123,13 +126,14 @@ pub(super) async fn connections(query: &str, daemon: &dyn Daemon) -> Reply {
     }
 }
 
-/// `None` if the daemon is too slow, or has dropped the request because it is busy.
+/// Waits for the daemon's result. `None` if the daemon is too slow, or has dropped the request
+/// because it is busy.
 async fn result_within<T>(limit: Duration, result: oneshot::Receiver<T>) -> Option<T> {
     timeout(limit, result).await.ok()?.ok()
 }
 
-/// Also protects against forms of foreign web pages: for this type, a browser asks for permission
-/// first.
+/// Whether the request's `Content-Type` is JSON. Demanding that also keeps out the forms of foreign
+/// web pages, because a browser sends this type only after a CORS preflight.
 fn is_json<B>(request: &Request<B>) -> bool {
     let value = request
         .headers()

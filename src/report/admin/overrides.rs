@@ -16,20 +16,20 @@ use chinthe_wire::member_id;
 const MIN_DURATION: Duration = Duration::from_secs(1);
 const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 
-/// The configuration has the same limit for a weight.
+/// The highest weight of a backend, as in the configuration.
 const MAX_WEIGHT: u16 = 256;
 
 /// Stands for all services in place of a service's name.
 const ALL_SERVICES: &str = "*";
 
-/// What an operator asks for.
+/// An operator's request for an override.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OverrideRequest {
     /// The backend, node or VIP.
     pub target: OverrideTarget,
     /// A state, a weight, or both; for a VIP, a holder.
     pub settings: Vec<OverrideSetting>,
-    /// Without a duration the override holds until the next one.
+    /// How long the override lasts. Without a duration it lasts until the next one replaces it.
     pub duration: Option<Duration>,
 }
 
@@ -49,7 +49,7 @@ pub enum OverrideSetting {
 /// The overrides in force.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideList {
-    /// At most one for each setting of a target.
+    /// The overrides, at most one for each setting of a target.
     #[serde(rename = "words")]
     pub entries: Vec<OverrideEntry>,
 }
@@ -75,7 +75,7 @@ pub struct OverrideEntry {
 }
 
 impl OverrideRequest {
-    /// Reads the body of a `POST`. The error is the reason why no node can carry the request out.
+    /// Reads and validates the JSON body of a `POST`. The error says why the request is invalid.
     pub fn parse(body: &[u8]) -> Result<Self, String> {
         let json: RequestJson = serde_json::from_slice(body).map_err(|error| error.to_string())?;
         let duration = json
@@ -125,7 +125,7 @@ impl OverrideRequest {
         Ok(())
     }
 
-    /// The body of a `POST`.
+    /// The request as the JSON body of a `POST`.
     pub fn to_json(&self) -> String {
         let mut json = RequestJson {
             target: self.target.clone(),
@@ -180,7 +180,8 @@ struct RequestJson {
     duration: Option<String>,
 }
 
-/// Keeps `null` apart from a missing field.
+/// Deserializes a field that is present as `Some`, even if it is `null`. Serde's default would not
+/// tell `null` from a missing field.
 fn some<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
     T::deserialize(from).map(Some)
 }
@@ -201,13 +202,13 @@ pub fn parse_backend(text: &str) -> Result<OverrideTarget, String> {
     }
 }
 
-/// A node as the target.
+/// Reads the name of a node as the target of an override.
 pub fn parse_node(name: &str) -> Result<OverrideTarget, String> {
     check_name("node", name)?;
     Ok(OverrideTarget::Node { node: name.into() })
 }
 
-/// A VIP as the target.
+/// Reads the name of a VIP as the target of an override.
 pub fn parse_vip(name: &str) -> Result<OverrideTarget, String> {
     check_name("VIP", name)?;
     Ok(OverrideTarget::Vip { vip: name.into() })

@@ -28,10 +28,10 @@ pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
 pub(super) const ICON: &str = "/page.svg";
 
-/// This many of the latest events are shown.
+/// The page shows this many of the latest events.
 const EVENTS: usize = 40;
 
-/// A list shows this many problems. The others are folded.
+/// The page shows this many problems in each list. The others are folded away.
 const PROBLEMS: usize = 5;
 
 /// The browser may load files from this server only, and may not show the page in a frame.
@@ -60,7 +60,7 @@ pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     secured("text/html; charset=utf-8", document(&page).into_string())
 }
 
-/// The file of the page with this path, if there is one.
+/// The reply with the page's style sheet, script or icon; `None` for any other path.
 pub(super) fn file(path: &str) -> Option<Reply> {
     match path {
         STYLE => Some(secured(
@@ -92,7 +92,7 @@ struct Page<'a> {
     overrides: &'a OverrideList,
     /// Whether this node accepts changes from the page.
     has_token: bool,
-    /// The latest first.
+    /// The events to show, the latest first.
     events: &'a [Arc<Event>],
     /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
@@ -201,7 +201,7 @@ fn problems(status: &Status) -> Markup {
     }
 }
 
-/// A sentence whose `names` are bold.
+/// Renders a sentence in which the names between backquotes are bold.
 fn with_names(sentence: &str) -> Markup {
     html! {
         @for (index, part) in sentence.split('`').enumerate() {
@@ -276,7 +276,7 @@ fn event(event: &Event) -> Markup {
     let timestamp = text("timestamp");
     let level = text("level");
     let name = text("event");
-    // The time of `2026-11-22T17:38:12.836083Z`.
+    // Cut the time of day out of a timestamp such as `2026-11-22T17:38:12.836083Z`.
     let time = timestamp.get(11..19).unwrap_or(timestamp);
     let other = event
         .fields

@@ -21,7 +21,7 @@ const ADMINISTRATION: &str = "/api/v1/administration";
 const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
 
-/// All paths, for the request counts.
+/// All paths that the server answers. The request counts have a label for each.
 pub(super) const PATHS: [&str; 16] = [
     "/",
     page::STYLE,
@@ -41,7 +41,8 @@ pub(super) const PATHS: [&str; 16] = [
     UPGRADE,
 ];
 
-/// The paths for monitoring systems and load balancers. These may use any name for this node.
+/// The paths for monitoring systems and load balancers. Their `Host` header isn't checked, because
+/// these clients may use any name for this node.
 const MONITORING: [&str; 5] = [
     "/livez",
     "/readyz",
@@ -50,7 +51,7 @@ const MONITORING: [&str; 5] = [
     "/api/v1/prometheus/targets",
 ];
 
-/// How long a request waits for the control loop.
+/// How long a request waits for a fresh snapshot from the control loop.
 const REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Answers one request, and counts it.
@@ -72,7 +73,8 @@ pub(super) async fn answer(
             "`admin.node_access` doesn't allow this request on this port",
         ))),
         Transport::Tcp(_) if !is_monitoring => context.names.refuse(&request),
-        // With TLS the browser compares the name with the certificate.
+        // Only plain TCP needs the check of `Host` against DNS rebinding. With TLS, the browser
+        // compares the name with the certificate.
         Transport::Tcp(_) | Transport::Tls(_) | Transport::Socket(_) => None,
     };
     let mut reply = match refusal {
@@ -114,8 +116,9 @@ async fn answer_path(
         (&Method::POST, ADOPT | RELOAD | UPGRADE) => change(path, request, client, context).await,
         (_, ADOPT | RELOAD | UPGRADE) => method_not_allowed("POST"),
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
-            // The addresses and ports of clients are personal data, and all that a stranger needs
-            // to aim forged packets at a connection.
+            // Listing connections needs an operator's rights. The addresses and ports of clients
+            // are personal data, and all that an attacker needs to aim forged packets at a
+            // connection.
             if let Err(denied) = authorize(&request, client.transport, context.token.as_ref()) {
                 return closing(*denied);
             }
@@ -123,7 +126,7 @@ async fn answer_path(
                 .await
         }
         (&Method::GET | &Method::HEAD, _) => {
-            // Without an answer the last state is shown, with its age.
+            // If the control loop doesn't reply in time, the last snapshot is shown, with its age.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, context.daemon.refresh()).await;
             read(path, &request, client, context)
         }

@@ -39,11 +39,13 @@ use chinthe_config::{Access, Admin};
 /// The listeners of the server. All are optional.
 #[derive(Debug, Default)]
 pub struct Listeners {
-    /// From [`bind_tcp`].
+    /// The listener of `admin.listen`, from [`bind_tcp`].
     pub tcp: Option<std::net::TcpListener>,
-    /// From [`bind_socket`](super::bind_socket). The server removes the socket's file at its end.
+    /// The listener of `admin.socket`, from [`bind_socket`](super::bind_socket). The server removes
+    /// the socket's file when it ends.
     pub socket: Option<SocketListener>,
-    /// The server follows the changes of this listener.
+    /// The listener of `admin.node_port`. A reload or a new address of the node can change it, and
+    /// the server follows.
     pub node: Option<watch::Receiver<Option<NodeListener>>>,
 }
 
@@ -82,7 +84,7 @@ struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        // Prometheus scrapes every 15 s on one connection.
+        // The idle timeout keeps the connection of a Prometheus that scrapes every 15 s.
         Self {
             connections: 64,
             idle_timeout: Duration::from_secs(30),
@@ -90,7 +92,7 @@ impl Default for Limits {
     }
 }
 
-/// In bytes. The head of a usual request has a few hundred.
+/// The largest request head, in bytes. A usual one has a few hundred.
 const MAX_HEAD: usize = 8 << 10;
 const MAX_HEADERS: usize = 64;
 /// The pause after a failed `accept`, which usually means that descriptors or memory are used up.
@@ -154,7 +156,7 @@ async fn serve_with_limits(
         };
         accept(next, Access::Write, || None, &context, limits).await
     };
-    // The connections' tasks share values that are not `Send`.
+    // A `LocalSet` is needed because the connections' tasks share values that are not `Send`.
     LocalSet::new()
         .run_until(async {
             tokio::select! {
@@ -166,8 +168,8 @@ async fn serve_with_limits(
         .await
 }
 
-/// Serves the node's own address. Open connections continue after a renewal of the certificate, and
-/// end after other changes.
+/// Serves `admin.node_port` on the node's own address. Open connections continue after a renewal of
+/// the certificate, and end after other changes of the listener.
 async fn serve_node(
     settings: Option<watch::Receiver<Option<NodeListener>>>,
     context: &Rc<Context>,
@@ -196,8 +198,8 @@ async fn serve_node(
                     .borrow()
                     .as_ref()
                     .and_then(|latest| latest.certificate.clone());
-                // A reload that removes the certificate ends this loop. Until then, no client gets
-                // a connection without TLS.
+                // A reload that removes the certificate restarts the listener. Until then keep the
+                // old certificate, so that no client gets a connection without TLS.
                 renewed.or_else(|| node.certificate.clone())
             };
             accept(
@@ -216,8 +218,8 @@ async fn serve_node(
     }
 }
 
-/// The port was free when the configuration was checked. Since then the node's address can have
-/// changed.
+/// Opens the listener of `admin.node_port`, and retries until that works. The port was free when
+/// the configuration was checked, but the node's address can have changed since.
 async fn bind_when_possible(
     NodeListener {
         address, socket, ..
@@ -246,7 +248,8 @@ async fn bind_when_possible(
 
 async fn accept_tcp(listener: &TcpListener, limits: Limits) -> io::Result<(TcpStream, Transport)> {
     let (stream, from) = listener.accept().await?;
-    // Otherwise the kernel keeps unread data for minutes after the connection was closed.
+    // Without this timeout, the kernel would keep a reply that the client doesn't read for minutes
+    // after the connection was closed.
     SockRef::from(&stream).set_tcp_user_timeout(Some(limits.idle_timeout))?;
     Ok((stream, Transport::Tcp(from)))
 }
@@ -270,8 +273,8 @@ where
     let mut tasks = JoinSet::new();
     let subscribers = Arc::new(Semaphore::new(MAX_SUBSCRIBERS));
     let mut connections: Vec<Connection> = Vec::with_capacity(limits.connections);
-    // Closed for a client when the process has no other descriptor left: the status tells the
-    // operator so.
+    // A spare file descriptor. It is closed when `accept` fails, so that an operator can still get
+    // the status when the process has run out of descriptors.
     let mut spare_descriptor = UnixDatagram::unbound().ok();
     let mut pause = context.daemon.pause();
     loop {
@@ -353,7 +356,7 @@ where
     let connection = http1::Builder::new()
         .max_buf_size(MAX_HEAD)
         .max_headers(MAX_HEADERS)
-        // The idle timeout covers this.
+        // Hyper's own timeout isn't needed: the idle timeout below covers a slow request head.
         .header_read_timeout(None)
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
@@ -366,7 +369,7 @@ where
                 return;
             }
             () = sleep_until(last_active.get() + idle_timeout) => {
-                // The client may have been active during the sleep.
+                // The client may have been active during the sleep, which moves the deadline.
                 if last_active.get().elapsed() >= idle_timeout {
                     return;
                 }

@@ -16,14 +16,15 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use chinthe_config::{Admin, Failure};
 
-/// In bytes. The list of all public certificate authorities has about 200 KiB.
+/// The most bytes that are read of a PEM file. The list of all public certificate authorities has
+/// about 200 KiB.
 const MAX_FILE: u64 = 4 << 20;
 
 /// A server's certificate with its key.
 #[derive(Debug, Clone)]
 pub struct Certificate(Arc<ServerConfig>);
 
-/// A file with certificates or a key can't be used.
+/// The error for a file with certificates or a key that can't be used.
 fn unusable(path: &Path, reason: impl Display) -> Failure {
     Failure::new(
         format!("cannot use `{}` for TLS: {reason}", path.display()),
@@ -32,7 +33,7 @@ fn unusable(path: &Path, reason: impl Display) -> Failure {
 }
 
 impl Certificate {
-    /// Reads the files that the configuration names, if it names any.
+    /// Reads the certificate and the key that the configuration names. `None` if it names none.
     pub fn read(
         admin: &Admin,
         open: impl Fn(&Path) -> io::Result<File>,
@@ -98,7 +99,8 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Returns at least one item. The error contains no part of the file, which may be secret.
+/// Reads all certificates or keys of a PEM file, and fails if there is none. The error contains no
+/// part of the file, which may be secret.
 fn read_pem<T: PemObject>(
     path: &Path,
     file: io::Result<File>,

@@ -15,10 +15,10 @@ pub struct Backend {
     pub name: String,
     /// The backend's address or name, as in the configuration.
     pub address: String,
-    /// The addresses of its name; absent if it has a fixed address.
+    /// The addresses to which the backend's DNS name resolves; absent if it has a fixed address.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
-    /// Why the lookup of its name fails. The last known addresses stay in use.
+    /// Why the DNS lookup of the backend's name fails. The last known addresses stay in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lookup_failure: Option<String>,
     /// The verdict of this node's own health checks, which decides where this node sends
@@ -29,11 +29,11 @@ pub struct Backend {
     /// drained it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// Since when this daemon has seen it down; absent while it is not down.
+    /// Since when this daemon has seen the backend down; absent while it is not down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Timestamp>,
-    /// Whether the backend is down only because it has another role than its check asks for. See
-    /// `tests_role`.
+    /// Whether the backend is down only because it has another role than its check asks for, such
+    /// as a database replica. See `tests_role`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_other_role: bool,
     /// The state that operators have set.
@@ -44,19 +44,21 @@ pub struct Backend {
     pub views: BTreeMap<String, Verdict>,
     /// The backend's share of new connections: as configured, or as operators have set it.
     pub weight: u16,
-    /// Connections from this node to it that are open.
+    /// The open connections from this node to the backend.
     pub connections_active: u64,
-    /// Connections from this node to it since this node's start; absent while the proxy has no
-    /// counters for it.
+    /// The connections from this node to the backend since this node's start; absent while the
+    /// proxy has no counters for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
-    /// Connections from the other nodes to it that are open. This number is about two seconds old.
+    /// The open connections from the other nodes to the backend. This number is about two seconds
+    /// old.
     #[serde(default, skip_serializing_if = "is_default")]
     pub connections_elsewhere: u64,
     /// Whether the backend gets new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
-    /// Whether this node reports the problem `backend_silent` for it.
+    /// Whether this node reports the problem `backend_silent`: the backend has sent its last
+    /// clients no reply.
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
     /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
@@ -83,7 +85,7 @@ impl Backend {
     pub fn traffic(&self) -> BackendCounters {
         self.traffic.clone().unwrap_or_default()
     }
-    /// Connections from all nodes to it that are open.
+    /// The open connections from all nodes to the backend.
     pub fn cluster_connections(&self) -> u64 {
         self.connections_active
             .saturating_add(self.connections_elsewhere)

@@ -9,14 +9,16 @@ use super::text::{Table, bytes_text, duration_text};
 /// The document of `/api/v1/connections`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ConnectionList {
-    /// The oldest first.
+    /// The connections, the oldest first.
     pub connections: Vec<Connection>,
-    /// Whether the node has more than [`ConnectionList::MAX`] of them.
+    /// Whether the list is incomplete, because the node has more than [`ConnectionList::MAX`]
+    /// connections.
     pub truncated: bool,
-    /// The UDP sessions of this node, and the connections that its kernel forwards. They are not listed.
+    /// The number of this node's UDP sessions and kernel-forwarded connections. They are not
+    /// listed.
     #[serde(default)]
     pub not_relayed: u64,
-    /// The open connections of the other nodes.
+    /// The number of open connections on the other nodes.
     #[serde(default)]
     pub elsewhere: u64,
 }
@@ -42,7 +44,7 @@ pub struct Connection {
 }
 
 impl ConnectionList {
-    /// The longest list. Its JSON has about 4 MB.
+    /// The most connections in a list. Their JSON has about 4 MB.
     pub const MAX: usize = 20_000;
 
     /// The list as a table that is `width` characters wide at most.

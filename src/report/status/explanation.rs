@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use super::text::{Table, clean};
 use super::{Candidate, Explanation, Member, Vip};
 
-/// For each node its role, its priority and the reason. `members` that aren't configured for the
-/// VIP come last.
+/// The table of `chinthe explain`: each node's role for the VIP, its priority and the reason.
+/// `members` that aren't configured for the VIP come last.
 pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     let mut table = Table::new(["NODE", "ROLE", "PRIORITY", "REASON"]);
     let mut candidates: Vec<&Candidate> = vip.candidates.iter().collect();
@@ -51,7 +51,8 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     text
 }
 
-/// The effective priority and what it consists of.
+/// A candidate's effective priority as text, with the base priority and the weights that add up to
+/// it.
 fn priority(candidate: &Candidate) -> String {
     let mut text = candidate.effective_priority.to_string();
     let Some(Explanation {

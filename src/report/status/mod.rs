@@ -48,7 +48,8 @@ pub struct Status {
     pub ready: bool,
     /// Which nodes must agree before one holds a VIP: `none` or `majority`.
     pub quorum: String,
-    /// Numbers of the majority; absent without `quorum = "majority"`.
+    /// The numbers of voters that are expected, needed and present; absent without `quorum =
+    /// "majority"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub majority: Option<Majority>,
     /// All known members, this node included, by name.
@@ -66,7 +67,8 @@ pub struct Status {
     pub overrides: Vec<Override>,
     /// What is wrong: causes first, then their consequences.
     pub problems: Vec<ProblemText>,
-    /// Milliseconds since the control loop copied the state of this status.
+    /// The age of this status: milliseconds since the control loop took the snapshot that it is
+    /// built from.
     pub age_ms: u64,
     /// What the kernel forwards; absent without a service with `forward = "kernel"`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -80,7 +82,8 @@ pub struct Status {
     /// Nodes that the configuration names, and from which nothing arrives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
-    /// The members that an operator has removed from the configuration after their end.
+    /// The members that have stopped or died, and that an operator has then removed from the
+    /// configuration.
     #[serde(default, skip_serializing_if = "is_default")]
     pub removed_members: Vec<String>,
     /// The nodes that should run, by name, each with whether it is alive.
@@ -93,12 +96,12 @@ pub struct Status {
     /// The nodes in drain or maint, also those that don't run.
     #[serde(default, skip_serializing_if = "is_default")]
     pub drained_nodes: BTreeSet<String>,
-    /// The proxy as a whole.
+    /// The proxy's figures over all services.
     #[serde(default, skip_serializing_if = "is_default")]
     pub proxy: Proxy,
 }
 
-/// The proxy as a whole.
+/// The proxy's figures over all services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Proxy {
     /// Threads that relay connections.
@@ -109,8 +112,8 @@ pub struct Proxy {
     pub accept_pauses: u64,
 }
 
-/// What the health endpoints and systemd show of a node. Unlike a [`Status`], it takes no time for
-/// each backend.
+/// The part of the status that the health endpoints and systemd show. Unlike a [`Status`], it takes
+/// no longer to build with many backends.
 #[derive(Debug, Clone, Default)]
 #[allow(missing_docs, reason = "`Status` describes the fields")]
 pub struct Summary {
@@ -127,23 +130,24 @@ pub struct Summary {
 /// An operator's change of a backend, a node or a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
-    /// Such as `myweb/web1`, `node ha1` or `vi_1`.
+    /// The backend, node or VIP, such as `myweb/web1`, `node ha1` or `vi_1`.
     pub target: String,
-    /// Such as `drain`, `weight 5` or `moved to ha2`.
+    /// What the operator has set, such as `drain`, `weight 5` or `moved to ha2`.
     pub setting: String,
-    /// When it ends by itself.
+    /// When the override expires; `None` if it lasts until the next one.
     pub until: Option<Timestamp>,
-    /// The node on which the operator has set it.
+    /// The node on which the operator has set the override.
     pub by: String,
 }
 
-/// Connections that the kernel forwards.
+/// The state of the replication of connections that the kernel forwards.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Forwarding {
     /// Why this node's kernel does not forward.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
-    /// Open connections of other nodes that this one would continue.
+    /// The replicas on this node: open connections of other nodes that it would continue after a
+    /// failover.
     pub copies: u64,
     /// Changes of connections that another node has not confirmed. If this node died now, these
     /// connections would end.
@@ -168,13 +172,13 @@ pub struct Majority {
 pub struct Member {
     /// The name of the node.
     pub name: String,
-    /// The address on which other nodes reach it.
+    /// The address at which other nodes reach the member.
     pub address: String,
     /// Whether the member is alive.
     pub state: MemberState,
     /// The member's version; empty while unknown.
     pub version: String,
-    /// The digest of its configuration in hexadecimal digits; empty while unknown.
+    /// The digest of the member's configuration in hexadecimal digits; empty while unknown.
     pub config: String,
     /// Whether the member is this node.
     #[serde(rename = "self")]
@@ -185,16 +189,17 @@ pub struct Member {
     /// The state that operators have set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admin: Option<AdminState>,
-    /// The ids of the secrets that it accepts; empty while unknown. It seals its own messages with
-    /// the first one.
+    /// The ids of the secrets that the member accepts; empty while unknown. It encrypts its own
+    /// messages with the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_ids: Vec<u32>,
-    /// When this node last received a message from it; `None` for this node itself.
+    /// When this node last received a message from the member; `None` for this node itself.
     #[serde(default, skip_serializing_if = "is_default")]
     pub last_seen: Option<Timestamp>,
 }
 
-/// A node that is no member, as far as this node knows.
+/// A node that this one has not accepted as a member: it is only named in the configuration, or its
+/// messages are refused.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
     /// The node's name in the configuration, or its address.
@@ -203,14 +208,14 @@ pub struct Peer {
     pub address: Option<String>,
 }
 
-/// The command of a `[[check]]`.
+/// The state of a `[[check]]` on this node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
     /// The name of the check.
     pub name: String,
     /// Whether the check succeeds.
     pub health: Verdict,
-    /// Why it fails, such as `exit status 1`.
+    /// Why the check fails, such as `exit status 1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -222,14 +227,14 @@ pub struct Vip {
     pub name: String,
     /// The VIP's addresses, as in the configuration.
     pub addresses: Vec<String>,
-    /// The interface that carries it on this node.
+    /// The VIP's interface on this node.
     pub interface: String,
-    /// The first VIP of its group, whose holder it follows; absent without a group.
+    /// The first VIP of this VIP's group, whose holder it follows; absent without a group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
     /// The VIP's state on this node.
     pub state: VipState,
-    /// The node that holds it, as far as this node knows.
+    /// The node that holds the VIP, as far as this node knows.
     pub holder: Option<String>,
     /// This node's configured priority.
     pub base_priority: u8,
@@ -241,7 +246,7 @@ pub struct Vip {
     pub since: Timestamp,
     /// Whether the kernel blocks the VIP when the daemon hangs.
     pub fence: Fence,
-    /// Why the fence is off.
+    /// Why the fence, which blocks the VIP when the daemon hangs, is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fence_missing: Option<String>,
     /// Grants of the VIP; absent without `quorum = "majority"`.
@@ -262,16 +267,16 @@ pub struct Vip {
     /// percent.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub shares: BTreeMap<String, u8>,
-    /// The nodes that check its path, by name, each with whether it reaches the services through
-    /// the VIP.
+    /// The nodes that run path checks through the VIP, by name, each with whether it reaches the
+    /// services.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub path_checks: BTreeMap<String, Verdict>,
     /// The results of this node's path checks, by the name of the service.
     #[serde(default, skip_serializing_if = "is_default")]
     pub own_path_checks: BTreeMap<String, bool>,
-    /// All members that are configured for it, by descending priority.
+    /// All members that are configured for the VIP, by descending priority.
     pub candidates: Vec<Candidate>,
-    /// Whether the kernel has all of its addresses on this node.
+    /// Whether this node's kernel has all of the VIP's addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub address_present: bool,
     /// The TCP ports of local programs whose connections continue through a move.
@@ -283,7 +288,8 @@ pub struct Vip {
 }
 
 impl Vip {
-    /// The shares, such as `ha1 50 %, ha2 50 %`. `None` unless all nodes serve the VIP.
+    /// The nodes' shares of the new connections, such as `ha1 50 %, ha2 50 %`. `None` without
+    /// `active = "all"`.
     pub fn shares_text(&self) -> Option<String> {
         let shares = self
             .shares
@@ -329,7 +335,7 @@ pub struct Grants {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fence {
-    /// The kernel blocks the VIP within tenths of a second.
+    /// If the daemon hangs, a packet filter blocks the VIP soon after `hang_timeout`.
     On,
     /// The kernel does not block the VIP. The address disappears when its lifetime ends, after a
     /// few seconds.
@@ -349,26 +355,28 @@ pub struct Candidate {
     /// Whether clients may be connected through the candidate although it doesn't hold the VIP.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_ring: bool,
-    /// Its open connections from before a move; absent until they are counted.
+    /// The candidate's connections that are still open from before a move; absent until they are
+    /// counted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining_connections: Option<u32>,
-    /// What its role and its priority follow from.
+    /// Why the candidate has its role and its priority, for `chinthe explain`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub explanation: Option<Explanation>,
 }
 
-/// What a node's role for a VIP and its priority follow from.
+/// Why a node has its role and its priority for a VIP, for `chinthe explain`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Explanation {
     /// The node's configured priority.
     pub base_priority: u8,
-    /// What the tracked services and checks add to its priority now. Those that add nothing are
-    /// left out.
+    /// What the tracked services and checks add to the node's priority now. Those that add nothing
+    /// are left out.
     pub contributions: Vec<Contribution>,
-    /// How many nodes come before it: the holder, and the candidates that would take over earlier.
+    /// How many nodes come before this one: the holder, and the candidates that would take over
+    /// earlier.
     #[serde(default)]
     pub place: usize,
-    /// Why it holds the VIP or doesn't.
+    /// Why the node holds the VIP or doesn't, as a sentence.
     pub reason: String,
     /// The holder is about to hand the VIP to the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -380,18 +388,19 @@ pub struct Explanation {
 pub struct Contribution {
     /// The name of the service or check.
     pub name: String,
-    /// Is added to the priority.
+    /// The points that are added to the priority. They can be negative.
     pub points: i32,
 }
 
 /// A service or check that a VIP tracks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Track {
-    /// `service` or `check`.
+    /// What is tracked: `service` or `check`.
     pub kind: String,
     /// The name of the service or check.
     pub name: String,
-    /// What it adds to this node's priority now; 0 if it only decides whether the node is eligible.
+    /// What the service or check adds to this node's priority now; 0 if it only decides whether the
+    /// node is eligible.
     pub weight: i32,
 }
 
@@ -400,7 +409,8 @@ pub struct Track {
 pub struct Service {
     /// The name of the service.
     pub name: String,
-    /// Whether the service is served. Without this field it is.
+    /// False for a service with `enabled = false` in the configuration. JSON has the field only
+    /// then.
     #[serde(default = "enabled", skip_serializing_if = "Clone::clone")]
     pub enabled: bool,
     /// Clients' connections that are open on this node.
@@ -417,26 +427,27 @@ pub struct Service {
     pub total_elsewhere: u64,
     /// The service's backends, in the configuration's order.
     pub backends: Vec<Backend>,
-    /// Whether this node can serve it: it listens, and a backend is usable.
+    /// Whether this node can serve clients of the service: it listens, and a backend is usable.
     #[serde(default, skip_serializing_if = "is_default")]
     pub up: bool,
-    /// Where it listens, with consecutive ports as ranges.
+    /// Where the service listens, with consecutive ports as ranges.
     #[serde(default, skip_serializing_if = "is_default")]
     pub listen: Vec<Ports>,
-    /// Why its clients are not served, as far as the problems of all nodes show that.
+    /// Why the service's clients are not served, as far as the problems of all nodes show that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub outage: Option<Outage>,
-    /// Whether this node reports the problem `service_silent` for it.
+    /// Whether this node reports the problem `service_silent`: no backend replies to the service's
+    /// clients.
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
-    /// Whether the kernel forwards its connections.
+    /// Whether the kernel forwards the service's connections: `forward = "kernel"`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_forwarded: bool,
-    /// Whether the proxy relays its TCP connections. Only then are their replies and endings
-    /// counted.
+    /// Whether the proxy relays the service's TCP connections. Only then does it count their
+    /// replies, and how they end.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_relayed: bool,
-    /// How many connections it may have open, if it has a limit of its own.
+    /// How many connections the service may have open on a node, if it has a limit of its own.
     #[serde(default, skip_serializing_if = "is_default")]
     pub connections_limit: Option<u64>,
     /// The service's traffic through this node.
@@ -447,7 +458,7 @@ pub struct Service {
 /// Consecutive ports of an address, at which a service listens.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ports {
-    /// Unspecified for all addresses.
+    /// The address; `0.0.0.0` or `::` for all addresses.
     pub address: IpAddr,
     /// `tcp` or `udp`.
     pub protocol: String,
@@ -455,7 +466,8 @@ pub struct Ports {
     pub ports: RangeInclusive<u16>,
 }
 
-/// Such as `80/tcp` for all addresses, or `192.0.2.1 8000-8099/udp`.
+/// Writes the ports as `80/tcp` if they are on all addresses, or else like `192.0.2.1
+/// 8000-8099/udp`.
 impl fmt::Display for Ports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !self.address.is_unspecified() {
@@ -470,7 +482,8 @@ impl fmt::Display for Ports {
 }
 
 impl Service {
-    /// Where it listens, such as `80/tcp, 443/tcp`. Ports that it has for IPv4 and IPv6 appear once.
+    /// Where the service listens, such as `80/tcp, 443/tcp`. Ports that it has for IPv4 and IPv6
+    /// appear once.
     pub fn listen_text(&self) -> String {
         let texts: BTreeSet<_> = self.listen.iter().map(ToString::to_string).collect();
         list("", texts, ", ")
@@ -491,7 +504,7 @@ fn enabled() -> bool {
 }
 
 impl Status {
-    /// Whether something is wrong. Exit status, page and alerts depend on it.
+    /// Whether any problem is more than a note. Exit status, page and alerts depend on that.
     pub fn is_degraded(&self) -> bool {
         self.problems.iter().any(|problem| problem.kind.degrades())
     }
@@ -541,7 +554,7 @@ impl fmt::Display for Peer {
 pub(crate) mod tests {
     use super::*;
 
-    /// The example of the public interface's description.
+    /// An example of the status JSON, with the fields of the public interface.
     pub(crate) const SAMPLE: &str = r#"{"cluster":"myweb","node":"ha1","ready":true,"quorum":"none","problems":[],"age_ms":0,
  "members":[{"name":"ha1","address":"192.168.56.21","state":"alive","version":"0.1.0","config":"5f2c","self":true}],
  "vips":[{"name":"vi_1","addresses":["192.168.56.69/24"],"interface":"eth1","state":"active","holder":"ha1","base_priority":101,"effective_priority":103,"term":4,

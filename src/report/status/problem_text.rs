@@ -11,12 +11,12 @@ use chinthe_config::{Failure, interface_setting};
 use chinthe_core::CheckFailure;
 use chinthe_core::guard::Part;
 
-/// Why a command can fail although it works in a shell.
+/// A hint on why a command can fail in the daemon although it works in a shell.
 const RESTRICTIONS: &str = "commands run without privileges, and with the restrictions of the systemd unit (`systemctl cat chinthe`)";
 
 const RING_NEEDS: &str = "the rules need the modules nft_fwd_netdev, nft_socket, nft_tproxy and nft_dup_ipv4, outside of a user namespace";
 
-/// A problem as page, `chinthe status` and JSON have it.
+/// A problem with its message and hint, as the page, `chinthe status` and the JSON show it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProblemText {
     /// What kind of problem it is.
@@ -28,7 +28,7 @@ pub struct ProblemText {
     pub message: String,
     /// What to do.
     pub hint: String,
-    /// The nodes that see it, by name.
+    /// The names of the nodes that report the problem.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
 }
@@ -39,8 +39,8 @@ impl Problem {
         self.describe_with(node, "", "")
     }
 
-    /// The texts of a problem that these `nodes` see, for the status of the node `asked`. All nodes
-    /// show the message of the first one in the list.
+    /// The texts of a problem that all these `nodes` report, for the status of the node `asked`.
+    /// The message is worded for the first of the `nodes`, so that it is the same on every node.
     pub fn describe_shared(&self, nodes: Vec<String>, asked: &str) -> ProblemText {
         let remark = |prefix, nodes: &[String]| {
             let names = list(prefix, nodes.iter().map(|node| format!("`{node}`")), ", ");
@@ -59,8 +59,9 @@ impl Problem {
         ProblemText { nodes, ..text }
     }
 
-    /// A message that names `node` is built by `of_node`, and ends with `same_on`. Any other one is
-    /// built by `of_cluster`, and ends with `seen_from`.
+    /// Builds the message and the hint of a problem that `node` reports. A message that names
+    /// `node` (`of_node`) ends with the remark `same_on`, which lists other nodes with the same
+    /// problem. Any other message (`of_cluster`) ends with `seen_from`.
     fn describe_with(&self, node: &str, same_on: &str, seen_from: &str) -> ProblemText {
         let build = |subject: &str, message, hint: &str| ProblemText {
             kind: self.kind(),
@@ -217,7 +218,7 @@ impl Problem {
                     "it has none".clone_into(&mut reasons);
                     hints.push("add a `[[service.backend]]`");
                 }
-                // One usable backend is enough.
+                // Two hints are enough: the operator has to make only one backend usable.
                 hints.truncate(2);
                 of_cluster(
                     service,
@@ -628,7 +629,7 @@ impl Problem {
     }
 }
 
-/// The subject, the message and the hint of a fault that `node` sees.
+/// The subject, the message and the hint of a fault that the path checks of `node` have found.
 fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &'static str) {
     match fault {
         PathFault::Check {
@@ -813,7 +814,8 @@ pub fn copy_command(host: &str) -> String {
     format!("ssh {host} sudo tee /etc/chinthe/chinthe.toml </etc/chinthe/chinthe.toml")
 }
 
-/// Why a node counts as cut off from the clients. `is_alone`: it receives no other node.
+/// The reason in words why a node counts as cut off from the clients. `is_alone` is true if it
+/// receives no other node.
 pub fn describe_silent_network(interface: &str, is_alone: bool) -> String {
     if is_alone {
         format!(
@@ -851,7 +853,8 @@ fn describe_interface(interface: &str, fault: InterfaceFault) -> (String, String
     }
 }
 
-/// `prefix` and the first entries, with `separator` between them. Empty if there are no entries.
+/// Joins the first five entries with `separator`, after `prefix`, and adds "and N more" for the
+/// rest. Empty if there are no entries.
 pub fn list(
     prefix: &str,
     entries: impl IntoIterator<Item = impl ToString>,
@@ -861,7 +864,7 @@ pub fn list(
 }
 
 impl<T> Excerpt<T> {
-    /// As [`list`], with the text of each entry from `show`.
+    /// Joins the entries as [`list`] does. `show` gives the text of each one.
     fn text(&self, prefix: &str, separator: &str, show: impl Fn(&T) -> String) -> String {
         let first = self
             .first
@@ -886,7 +889,8 @@ mod tests {
 
     #[test]
     fn a_clock_difference_is_rounded() {
-        // The clocks are compared by a message that was on its way for 20 ms.
+        // The measured difference is a little too low, because the message that compares the clocks
+        // takes time.
         assert_eq!(
             [3599, 125, 100_000].map(duration_text),
             ["60 min", "2 min", "28 h"]

@@ -27,7 +27,7 @@ const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Excerpt<T> {
     pub(super) first: Vec<T>,
-    /// The number of the other entries.
+    /// How many entries are left out.
     pub(super) more: usize,
 }
 
@@ -75,38 +75,38 @@ impl fmt::Display for BackendName {
 /// Why a backend gets no new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Unusable {
-    /// An operator has drained it.
+    /// An operator has drained the backend.
     Drained,
-    /// An operator has put it into maintenance.
+    /// An operator has put the backend into maintenance.
     Maintenance,
-    /// The health checks count it as down.
+    /// The health checks count the backend as down.
     Down,
-    /// Its first health check has no result yet.
+    /// The backend's first health check has no result yet.
     Unchecked,
-    /// Its weight is 0.
+    /// The backend's weight is 0.
     ZeroWeight,
-    /// Its agent asks for a drain.
+    /// The backend's agent asks for a drain.
     DrainedByAgent,
-    /// The answer to its health check asks for a drain.
+    /// The backend's reply to its health check asks for a drain.
     DrainedByCheck,
-    /// It is still up, but has failed its last health check.
+    /// The backend still counts as up, but has failed its last health check.
     FailedCheck,
-    /// It has lately had as many connections as it may have.
+    /// The backend has lately been at its `max_connections`.
     Full,
-    /// It counts as up, but the clients' connections to it have lately failed.
+    /// The backend counts as up, but clients' connections to it have lately failed.
     Refuses,
-    /// It counts as up, and no client's connection to it has failed.
+    /// The backend counts as up, and no client's connection to it has failed: none was sent there.
     NotTried,
 }
 
 /// What differs on a node whose messages are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Mismatch {
-    /// `cluster.name`
+    /// The node has another `cluster.name`.
     Cluster,
-    /// The version of the envelope.
+    /// The node's messages have an incompatible format version.
     Version,
-    /// The secret.
+    /// The node has another secret.
     Secret,
 }
 
@@ -121,7 +121,7 @@ pub enum CheckedPath {
     Vip { vip: String, member: String },
     /// To another node, through the tunnel of a VIP with a route.
     Tunnel { vip: String, member: String },
-    /// Through the router, which should have routes to a VIP that all serve.
+    /// Through the router to a routed VIP with `active = "all"`.
     Router { vip: String },
     /// To the address of another node.
     Node { member: String },
@@ -129,7 +129,7 @@ pub enum CheckedPath {
     Backend { source: IpAddr },
 }
 
-/// How the attempts of a path check end.
+/// How the connection attempts of a path check fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PathError {
     /// The connection is refused.
@@ -154,7 +154,7 @@ impl From<FailureKind> for PathError {
     }
 }
 
-/// What the path checks have found.
+/// A fault that the path checks have found.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(
     missing_docs,
@@ -168,7 +168,8 @@ pub enum PathFault {
         path: CheckedPath,
         error: PathError,
     },
-    /// This node has handed a VIP over, and no check has succeeded since.
+    /// This node has handed a VIP over because it failed the path checks, and no check of the new
+    /// holder has succeeded since.
     Unresolved { vip: String },
     /// The packets that the holder of a VIP passes on don't arrive on this node.
     Spreading { vip: String },
@@ -176,8 +177,8 @@ pub enum PathFault {
     DefaultRoute { vip: String },
     /// The gateway of this node doesn't answer, and that of another candidate for a VIP does.
     Gateway { vip: String },
-    /// A check from or to this node fails, and these chains of its firewall drop packets. `ports`
-    /// are those of the checked services.
+    /// A path check from or to this node fails, and these chains of its firewall drop packets.
+    /// `ports` are those of the checked services.
     Firewall {
         chains: Excerpt<String>,
         ports: Excerpt<String>,
@@ -217,16 +218,16 @@ pub enum InterfaceFault {
 enum Severity {
     /// Clients are not served, or something is missing: the exit status of `chinthe status` is 3.
     Degraded,
-    /// Good to know.
+    /// The problem is only a note, and doesn't change the exit status.
     Note,
 }
 
 /// Which nodes see a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
-    /// Every node finds it by itself.
+    /// Every node finds the problem by itself.
     Cluster,
-    /// Perhaps only one node. It sends the problem to the others.
+    /// Perhaps only one node sees the problem, so that node sends it to the others.
     Node,
 }
 
@@ -403,7 +404,7 @@ problems! {
 }
 
 impl ProblemKind {
-    /// Whether such a problem usually follows from another one.
+    /// Whether a problem of this kind is usually the consequence of another problem.
     pub const fn is_consequence(self) -> bool {
         matches!(
             self,
@@ -425,14 +426,16 @@ impl Problem {
             Reject::Own => return Some(Self::NameTaken { peer }),
             Reject::Cluster => Mismatch::Cluster,
             Reject::Version => Mismatch::Version,
-            // Secrets are told apart by a single byte. If that is the same, the message seems forged.
+            // A message names its secret by a single byte. If two secrets have the same byte, the
+            // other node's messages seem forged.
             Reject::Key | Reject::Forged => Mismatch::Secret,
             _ => return None,
         };
         Some(Self::PeerRefused { peer, mismatch })
     }
 
-    /// The problem of a member whose clock differs by this much, if that is one.
+    /// The problem of a member whose clock differs from this node's by this much; `None` if the
+    /// difference is tolerable.
     pub fn of_clock(member: &str, difference: Duration) -> Option<Self> {
         (difference >= MAX_CLOCK_DIFFERENCE).then(|| Self::ClocksDiffer {
             member: member.into(),

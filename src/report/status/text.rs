@@ -7,11 +7,12 @@ use std::time::Duration;
 use super::{AdminState, Member, MemberState, Status, Summary, Verdict, VipState};
 use chinthe_proxy::BackendCounters;
 
-/// The verdict, then problems and notes, then aligned tables that are `width` characters wide at
-/// most. With an `earlier` status and the time since then, the traffic is shown per second.
+/// The text of `chinthe status`: the verdict, then problems and notes, then aligned tables that are
+/// `width` characters wide at most. With an `earlier` status and the time since then, the traffic
+/// is shown per second.
 pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usize) -> String {
     let mut text = clean(&status.verdict().1) + "\n";
-    // Degradations first.
+    // Print the problems that degrade the cluster first, and then the notes.
     for degrades in [true, false] {
         for problem in status
             .problems
@@ -32,7 +33,8 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         "\ncluster {cluster}, seen from {node} ({ready}), quorum {quorum}"
     )
     .expect("a String takes all");
-    // The live view shows only what fits on the screen, so its rates come first.
+    // The live view shows only what fits on the screen, so its table of rates comes first.
+    // Otherwise the totals come last.
     let (rates, totals) = match earlier {
         Some((earlier, elapsed)) => (Some(rates(status, earlier, elapsed)), None),
         None => (None, Some(totals(status))),
@@ -105,7 +107,7 @@ pub fn role(status: &Summary) -> String {
     let problem = problem
         .map(|problem| format!("; degraded: {}", problem.message))
         .unwrap_or_default();
-    // systemd ignores a report of more than 4096 bytes.
+    // Limit the length, because systemd ignores a notification of more than 4096 bytes.
     clean(&format!("{} {role}{admin}{problem}", status.node))
         .chars()
         .take(500)
@@ -129,7 +131,8 @@ fn members(status: &Status) -> Table {
 }
 
 fn state(member: &Member) -> String {
-    // JSON and metrics call this state `dead`, and a node can't tell which of the two is true.
+    // JSON and metrics call this state `dead`. But a node can't tell a dead member from one that it
+    // doesn't reach, so the text names both.
     let state = if member.state == MemberState::Dead {
         "unreachable or dead"
     } else {
@@ -146,7 +149,8 @@ fn state(member: &Member) -> String {
     }
 }
 
-/// A silent member may still run on the other side of a split network, so people don't read "dead".
+/// A member's state for the page. It says "unreachable" instead of "dead", because a silent member
+/// may still run on the other side of a network split.
 pub(crate) fn state_text(state: MemberState) -> &'static str {
     if state == MemberState::Dead {
         "unreachable"
@@ -255,13 +259,13 @@ fn services(status: &Status) -> Table {
 struct Traffic {
     open: u64,
     connections: u64,
-    /// Only a service turns clients away.
+    /// The number of rejected clients in the row of a service; `None` in that of a backend.
     rejected: Option<u64>,
     backend: BackendCounters,
 }
 
-/// The backends that have had connections through this node, as `service/backend`. Before them is their
-/// service, if it has turned clients away.
+/// The rows of the traffic table: each backend that has had connections through this node, as
+/// `service/backend`. A service that has rejected clients gets a row before its backends.
 fn traffic(status: &Status) -> Vec<(String, Traffic)> {
     let mut rows = Vec::new();
     for service in &status.services {
@@ -342,7 +346,7 @@ fn rates(status: &Status, earlier: &Status, elapsed: Duration) -> Table {
     ]);
     let earlier = BTreeMap::from_iter(traffic(earlier));
     for (name, now) in traffic(status) {
-        // The counters of a restarted node begin again at 0.
+        // The subtraction saturates, because the counters of a restarted node begin again at 0.
         let increase = |count: fn(&Traffic) -> u64| {
             count(&now).saturating_sub(earlier.get(&name).map_or(0, count))
         };
@@ -458,8 +462,9 @@ impl Table {
         self.rows.push(cells.map(|cell| clean(&cell)).to_vec());
     }
 
-    /// Makes each column as wide as its widest cell, with two spaces between columns. The cells of
-    /// columns beyond `max_width` get their own lines below their row.
+    /// Appends the table to `text`. Each column is as wide as its widest cell, with two spaces
+    /// between columns. The cells of columns beyond `max_width` get their own lines below their
+    /// row.
     pub(super) fn write(&self, text: &mut String, max_width: usize) {
         let columns = self.rows[0].len();
         let width = |column: usize| {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ProblemKind, Status, list};
 
-/// The level of the first line.
+/// How well the cluster serves, as the first line of the status shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Serving {
     /// No problem is known.
@@ -20,17 +20,17 @@ pub enum Serving {
     Failing,
 }
 
-/// A fact that keeps clients from a service. If several apply, the first one counts.
+/// A measured fact that keeps clients from a service. If several apply, the first one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outage {
-    /// A VIP at which it listens has no holder.
+    /// A VIP at which the service listens has no holder.
     NoHolder,
-    /// A node that gets its clients has no usable backend.
+    /// A node that gets the service's clients has no usable backend.
     NoBackend,
-    /// All backends of such a node are silent.
+    /// On a node that gets the service's clients, no backend replies to them.
     SilentBackends,
-    /// All nodes that check one of its ports at a VIP get no connection.
+    /// The path checks of one of the service's ports at a VIP fail on all nodes that run them.
     PortClosed,
     /// A reason that only newer versions know.
     #[serde(other)]
@@ -51,7 +51,7 @@ impl Outage {
 }
 
 impl Status {
-    /// The first line with its level. Names are in backquotes.
+    /// The first line of `chinthe status` and of the page, with its level. Names are in backquotes.
     pub fn verdict(&self) -> (Serving, String) {
         let kinds = || self.problems.iter().map(|problem| problem.kind);
         if kinds().any(|kind| {
@@ -92,7 +92,8 @@ impl Status {
         let vacant = names("", vacant.map(|vip| &*vip.name));
         let mut sentences = Vec::new();
         if !vacant.is_empty() {
-            // This node may be the one that is cut off, so it says only what it knows.
+            // The sentence says "knows no holder", not "has no holder", because this node may be
+            // the one that is cut off.
             let concerned = names(
                 ", and so of ",
                 services.remove(&Outage::NoHolder).unwrap_or_default(),

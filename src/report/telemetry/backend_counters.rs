@@ -1,5 +1,5 @@
-//! What the driver counts of each backend. A series of the `prometheus` crate would take more
-//! memory than all these numbers.
+//! The driver's counters for each backend. They are plain numbers, because one series of the
+//! `prometheus` crate would take more memory than all of them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -26,13 +26,15 @@ pub struct BackendCounters {
 pub(super) struct Counts {
     successes: u64,
     failures: proxy::Counts<FailureKind, KINDS>,
-    /// The kinds of failure that the backend's check can have, by their numbers.
+    /// For each kind of failure, whether the backend's type of check can have it. Only those kinds
+    /// get a series while their count is 0.
     can_occur: [bool; KINDS],
-    /// By the new verdict.
+    /// The changes of the backend's verdict, counted by the new verdict.
     pub(super) transitions: [u64; Verdict::VARIANTS.len()],
     pub(super) changed_at: Timestamp,
     pub(super) check_duration: Duration,
-    /// Without the time since `down_since`.
+    /// The total time for which the backend was down, without the present outage since
+    /// `down_since`.
     downtime: Duration,
     down_since: Option<Instant>,
 }
@@ -97,7 +99,7 @@ impl BackendCounters {
         counts.changed_at = Timestamp::now();
     }
 
-    /// Sets whether the downtime grows from now on.
+    /// Starts or stops counting the backend's downtime.
     pub(super) fn set_down(&self, is_down: bool) {
         let mut counts = self.counts();
         counts.downtime = counts.downtime();

@@ -64,8 +64,8 @@ counters! {
         "Times that the control loop woke up so late that it ignored its peers' silence.");
     driver_lateness: HistogramVec[] all_of(&[]), HistogramOpts::new(
         "chinthe_driver_lateness_seconds", "How late the control loop woke up for its deadlines.")
-        // A timer is exact to 0.1 ms. 15 ms are a stall at the usual interval. Seconds mean that
-        // the host was paused.
+        // The buckets begin at the precision of a timer, 0.1 ms. From 15 ms on, a delay can count
+        // as a process pause. Seconds mean that the host was paused.
         .buckets(vec![0.000_1, 0.000_5, 0.001, 0.002_5, 0.005, 0.015, 0.05, 0.25, 0.5, 1.0, 2.0, 10.0]);
 
     member_transitions: IntCounterVec["to"] all_of(&[&names::<MemberState>()]), Opts::new(
@@ -86,8 +86,8 @@ counters! {
     failover_duration: HistogramVec["vip", "phase"]
         all_of(&[&["detect", "elect", "assign", "announce", "total"]]), HistogramOpts::new(
         "chinthe_failover_duration_seconds", "Duration of takeovers by this node, by phase.")
-        // A planned move takes milliseconds, a crash tenths, an expired lease seconds, and VRRP's
-        // own timers 3.6 s.
+        // The buckets cover a planned move (milliseconds), a crash (tenths of a second), an expired
+        // lease (seconds), and VRRP's own timers (3.6 s).
         .buckets(vec![
             0.001, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0,
         ]);
@@ -103,8 +103,8 @@ counters! {
     gossip_convergence: HistogramVec[] all_of(&[]), HistogramOpts::new(
         "chinthe_gossip_convergence_seconds",
         "Time until operator overrides from other nodes arrived here. As exact as the nodes' clocks agree.")
-        // Changes are sent to all members at once. Members that miss them get them in one of the
-        // next rounds.
+        // The buckets cover both cases: a change is sent to all members at once, and a member that
+        // misses it gets it in one of the next gossip rounds.
         .buckets(vec![0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]);
 }
 
@@ -123,7 +123,8 @@ fn all_of(labels: &[&[&'static str]]) -> Vec<Vec<&'static str>> {
     })
 }
 
-/// The states to which each cause leads.
+/// The pairs of new state and cause that a VIP's transition can have. Each gets a series from the
+/// start.
 fn transitions() -> Vec<Vec<&'static str>> {
     use VipState::{Active, Backup, Initialize};
     let of_cause = |cause: &'static Cause| {
@@ -139,7 +140,7 @@ fn transitions() -> Vec<Vec<&'static str>> {
             Cause::HoldExpired | Cause::GuardLost | Cause::AddressRemoved | Cause::Group => {
                 &[Backup, Initialize]
             }
-            // The reasons why a node is not eligible.
+            // All other causes are reasons why a node is not eligible.
             _ => &[Initialize],
         };
         states
@@ -154,9 +155,10 @@ fn transitions() -> Vec<Vec<&'static str>> {
 pub struct Family<V, const LABELS: usize> {
     series: V,
     labels: [&'static str; LABELS],
-    /// The values of the labels after `vip` whose series a scrape shows also without a count.
+    /// The combinations of label values, apart from `vip`, whose series a scrape shows as 0 before
+    /// their first count.
     expected: Vec<Vec<&'static str>>,
-    /// A series without a count.
+    /// An empty series, which a scrape shows for each expected one that has no count yet.
     zero: Metric,
 }
 
@@ -201,7 +203,7 @@ impl<B: MetricVecBuilder, const LABELS: usize> Family<MetricVec<B>, LABELS> {
             .flat_map(MetricFamily::get_metric)
         {
             if vips.iter().any(|vip| vip == label(metric, "vip")) {
-                // Fails only if the series doesn't exist.
+                // The removal fails only if the series doesn't exist, which is the aim.
                 let _ = self
                     .series
                     .remove_label_values(&self.labels.map(|name| label(metric, name)));

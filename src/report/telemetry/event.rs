@@ -16,16 +16,17 @@ pub(super) const EVENTS: &str = "chinthe::event";
 /// The description of an event.
 #[derive(Debug)]
 pub struct EventDescription {
-    /// `noun.verb`.
+    /// The event's name, in the form `noun.verb`.
     pub name: &'static str,
-    /// `WARN` and `ERROR` need an operator's attention.
+    /// The log level. `WARN` and `ERROR` need an operator's attention.
     pub level: Level,
-    /// The fields, in this order. A field without a value is left out.
+    /// The names of the event's fields, in their order in the log. A field without a value is left
+    /// out.
     pub fields: &'static [&'static str],
-    /// What has happened.
+    /// What has happened, for the documentation.
     pub meaning: &'static str,
-    /// The event in the log and on the status page. `{field}` is a field's value; a part in `[…]`
-    /// is left out if its field has none.
+    /// The template of the event's sentence in the log and on the status page. `{field}` is a
+    /// field's value; a part in `[…]` is left out if its field has none.
     sentence: &'static str,
 }
 
@@ -47,7 +48,7 @@ impl EventDescription {
     }
 }
 
-/// The text for the value of a field `cause` or `reason`.
+/// Turns the value of a field `cause` or `reason`, such as `link_down`, into words for a sentence.
 fn in_words(value: &str) -> String {
     match value {
         "resignation" => "the holder has handed it over".into(),

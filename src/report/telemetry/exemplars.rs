@@ -1,5 +1,5 @@
-//! Observations of histograms that belong to a failover, with its trace. The `prometheus` crate has
-//! no exemplars.
+//! Exemplars, which link an observation in a histogram to the trace of its failover. The
+//! `prometheus` crate has none.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -46,7 +46,7 @@ impl Exemplars {
     }
 }
 
-/// The end of a bucket's line in `OpenMetrics`.
+/// Writes the exemplar as the end of a bucket's line in `OpenMetrics`.
 impl fmt::Display for Exemplar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {

@@ -29,7 +29,7 @@ pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 /// The series of one scrape.
 pub(super) struct Families<'a> {
     format: MetricsFormat,
-    /// Selects the families by name.
+    /// Decides by a metric family's name whether the scrape includes it.
     is_shown: &'a dyn Fn(&str) -> bool,
     exemplars: Exemplars,
     /// The text of each family, by name.
@@ -37,7 +37,7 @@ pub(super) struct Families<'a> {
 }
 
 impl<'a> Families<'a> {
-    /// Only `OpenMetrics` shows the `exemplars`.
+    /// Begins a scrape. The `exemplars` are shown only in the `OpenMetrics` format.
     pub(super) fn new(
         format: MetricsFormat,
         is_shown: &'a dyn Fn(&str) -> bool,
@@ -130,7 +130,8 @@ impl<'a> Families<'a> {
         }
     }
 
-    /// `buckets` are the finite bounds, each with the cumulative count.
+    /// Writes one series of a histogram. `buckets` are the finite bounds, each with the cumulative
+    /// count.
     fn add_histogram(
         &mut self,
         name: &str,
@@ -147,8 +148,8 @@ impl<'a> Families<'a> {
         };
         let mut below = f64::NEG_INFINITY;
         for (bound, count) in buckets.chain([(f64::INFINITY, count)]) {
-            // `OpenMetrics` demands a decimal point, and a series must have the same labels in both
-            // formats.
+            // Write the bound with a decimal point, as `OpenMetrics` demands. The text format gets
+            // it too, because a series must have the same labels in both.
             let le = if bound.is_finite() {
                 format!("{bound:?}")
             } else {
@@ -173,12 +174,14 @@ impl<'a> Families<'a> {
         }
     }
 
-    /// The text of a family so far. `None` if the family isn't shown.
+    /// The text of a metric family so far, which begins with its `HELP` and `TYPE` lines. `None` if
+    /// the family isn't shown.
     fn family(&mut self, name: &str, kind: &str, help: &str) -> Option<&mut String> {
         if (self.is_shown)(name) && !self.texts.contains_key(name) {
             let family = match self.format {
                 MetricsFormat::Text => name,
-                // Only the series of a counter have this suffix there.
+                // In `OpenMetrics` only the series of a counter end with `_total`, not its family's
+                // name.
                 MetricsFormat::OpenMetrics => name.trim_end_matches("_total"),
             };
             self.texts.insert(
@@ -190,7 +193,8 @@ impl<'a> Families<'a> {
     }
 }
 
-/// Writes a line without its end. `name` is that of the family, and a suffix.
+/// Writes one sample without the newline. `name` is the family's name and a suffix such as
+/// `_bucket`.
 fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f64) {
     text.extend(name);
     for (index, (name, value)) in labels.iter().enumerate() {
@@ -211,9 +215,9 @@ fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f
     write!(text, "{end} {value}").expect("a String accepts all text");
 }
 
-/// Something that a metric can show.
+/// A value that can be written as a metric's sample.
 pub(super) trait Value: Copy {
-    /// In base units: seconds, or 1 for true.
+    /// The value in base units: seconds for a time, and 1 for true.
     fn as_f64(self) -> f64;
 }
 

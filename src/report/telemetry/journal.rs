@@ -63,7 +63,8 @@ impl Journal {
     /// Opens the writer. The result is an error if no journal listens at `path`.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         UnixDatagram::unbound()?.connect(path)?;
-        // Not connected: after a restart the journal has another socket at the same path.
+        // The socket stays unconnected, because a restarted journal has another socket at the same
+        // path.
         Ok(Self {
             socket: UnixDatagram::unbound()?,
             path: path.to_owned(),

@@ -1,5 +1,5 @@
-//! Log lines at a high rate. They look like those of a [`Record`], but need no allocation and share
-//! a system call.
+//! A fast writer for log lines that come at a high rate. They look like those of a [`Record`], but
+//! need no allocation, and several share a system call.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -11,8 +11,8 @@ use super::Record;
 use super::log::{Format, LineWriter};
 use super::syslog::Syslog;
 
-/// A pipe keeps a write of this size in one piece (`PIPE_BUF`), also if other processes write to
-/// it.
+/// The most bytes in one write. A pipe keeps that many in one piece (`PIPE_BUF`), even if other
+/// processes write to it.
 const LONGEST_WRITE: usize = 4096;
 
 /// The value of a field.
@@ -29,7 +29,7 @@ pub enum Field<'a> {
     Number(f64),
 }
 
-/// Names and values. A line leaves the fields without a value out.
+/// The names and values of a log line's fields. Fields without a value are left out.
 pub type Fields<'a> = [(&'static str, Option<Field<'a>>)];
 
 /// Collects lines of the level `INFO`. It blocks while standard error is blocked, so it needs a
@@ -39,12 +39,12 @@ pub struct Lines {
     log: LineWriter,
     syslog: Option<Syslog>,
     buffer: Vec<u8>,
-    /// The time of all lines in the buffer.
+    /// The timestamp that all lines in the buffer share.
     time: String,
 }
 
 impl Lines {
-    /// Lines for the syslog server if there is one, else for the log.
+    /// A writer that sends its lines to the syslog server if there is one, and else to the log.
     pub fn new(log: LineWriter, syslog: Option<Syslog>) -> Self {
         Self {
             log,
@@ -74,7 +74,8 @@ impl Lines {
             fields,
         );
         if self.buffer.len() > LONGEST_WRITE {
-            // The new line stays in the buffer, so that the write is not too long.
+            // Write only the earlier lines. With the new one the write would be too long to stay in
+            // one piece.
             self.write(before);
             self.read_clock();
         }
@@ -92,7 +93,7 @@ impl Lines {
     }
 
     fn write(&mut self, length: usize) {
-        // There is no other place for this error.
+        // Ignore a failure to write the log: there is no other place to report it.
         let _ = io::stderr().write_all(self.buffer.drain(..length).as_slice());
     }
 }

@@ -32,12 +32,13 @@ use super::record::{Record, Text};
 use super::spans::Tracing;
 use chinthe_config::Failure;
 
-/// The variable with the log levels, also by module: `debug` or `info,chinthe::peers=trace`.
+/// The environment variable with the log levels, also by module: `debug` or
+/// `info,chinthe::peers=trace`.
 const FILTER_VARIABLE: &str = "CHINTHE_LOG";
-/// The variable with the format, used if the command line has none.
+/// The environment variable with the log's format. It applies if the command line names none.
 const FORMAT_VARIABLE: &str = "CHINTHE_LOG_FORMAT";
 
-/// Capacity for events: those of many failovers.
+/// The capacity of the queue to the event stream. It holds the events of many failovers.
 const QUEUE_EVENTS: usize = 1024;
 
 /// The format of the log.
@@ -65,7 +66,7 @@ fn unknown_format(name: &str) -> Failure {
 /// The log of this process. Dropping it writes the waiting lines, for about a second at most.
 #[must_use = "the log ends when it is dropped"]
 pub struct Log {
-    /// For lines that don't depend on the levels in `CHINTHE_LOG`.
+    /// Writes to the log directly, whatever the levels in `CHINTHE_LOG` are.
     pub lines: LineWriter,
     /// Counters of dropped lines and events.
     pub dropped: Dropped,
@@ -79,7 +80,7 @@ type LogSubscriber = Layered<LogLayer, Registry>;
 /// the configuration is read, and the collector needs the node's name from there.
 type SpanLayer = Option<OpenTelemetryLayer<LogSubscriber, SdkTracer>>;
 
-/// All events since the start.
+/// The receiver of all events since the start, for the event stream.
 pub type Events = mpsc::Receiver<Record>;
 
 impl Log {
@@ -91,7 +92,8 @@ impl Log {
     }
 }
 
-/// What was dropped since the start because its reader was too slow.
+/// Counts the log lines and events that were dropped since the start because their reader was too
+/// slow.
 #[derive(Debug, Clone)]
 pub struct Dropped {
     lines: Queue,
@@ -99,12 +101,12 @@ pub struct Dropped {
 }
 
 impl Dropped {
-    /// Log lines.
+    /// The number of dropped log lines.
     pub fn lines(&self) -> u64 {
         self.lines.dropped()
     }
 
-    /// Events that are missing in the event stream. The log may have them.
+    /// The number of events that are missing in the event stream. The log may still have them.
     pub fn events(&self) -> u64 {
         self.events.load(Ordering::Relaxed)
     }
@@ -173,7 +175,8 @@ pub fn start(format: Format) -> Result<(Log, Events), Failure> {
     ))
 }
 
-/// The log together with the layer for a collector.
+/// Builds the `tracing` subscriber: the log, and a layer for the trace collector, which the handle
+/// can fill in later.
 fn subscriber(
     layer: LogLayer,
 ) -> (
@@ -181,7 +184,8 @@ fn subscriber(
     reload::Handle<SpanLayer, LogSubscriber>,
 ) {
     let (spans, handle) = reload::Layer::new(None);
-    // Without the libraries' spans: the exporter's own HTTP client could have some.
+    // Export only this program's spans. The exporter's own HTTP client could otherwise produce
+    // spans for each export.
     let spans = spans.with_filter(filter_fn(is_own));
     (Registry::default().with(layer).with(spans), handle)
 }
@@ -191,7 +195,8 @@ fn is_own(metadata: &Metadata<'_>) -> bool {
     metadata.target().starts_with("chinthe")
 }
 
-/// Replaces an operator's names of parts, such as `chinthe::peers`, with the paths of their code.
+/// Replaces the documented names of parts in a log filter, such as `chinthe::peers`, with the paths
+/// of their Rust modules.
 fn with_crate_names(filter: &str) -> String {
     let paths = [
         "chinthe_health",
@@ -222,7 +227,8 @@ pub struct LineWriter {
 }
 
 impl LineWriter {
-    /// Never blocks. If the queue is full, the line is dropped and counted.
+    /// Queues a record for the log. Never blocks: if the queue is full, the line is dropped and
+    /// counted.
     pub fn write(&self, record: &Record) {
         self.lines.push(self.render(record));
     }
@@ -243,7 +249,7 @@ impl LineWriter {
 
 /// Converts `tracing` events to records for the log and the event stream.
 struct LogLayer {
-    /// Applies to the log only. The event stream has all events.
+    /// The filter of `CHINTHE_LOG`. It applies to the log only: the event stream gets all events.
     filter: EnvFilter,
     lines: LineWriter,
     events: mpsc::Sender<Record>,
@@ -283,7 +289,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        // Events have the levels `INFO` and above.
+        // The event stream needs `INFO` and above, even if the log's filter is stricter.
         self.filter
             .max_level_hint()
             .map(|level| level.max(LevelFilter::INFO))
@@ -300,8 +306,8 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-/// The event stream needs all events, and the collector needs this program's spans, whatever the
-/// log's filter is.
+/// Whether a callsite is enabled whatever the log's filter says. The event stream needs all events,
+/// and the trace collector needs this program's spans.
 fn is_always_enabled(metadata: &Metadata<'_>) -> bool {
     metadata.target() == EVENTS || (metadata.is_span() && is_own(metadata))
 }

@@ -28,14 +28,15 @@ pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
     None => "unknown",
 };
 
-/// The health checks' metrics, which every node shows unless `metrics.detail` is `aggregate`.
+/// The backends' metrics that show health checks. With `metrics.detail = "holder"`, a node without
+/// a VIP shows only these of its backends.
 const HEALTH_CHECKS: [&str; 3] = [
     "chinthe_backend_up",
     "chinthe_backend_check_up",
     "chinthe_backend_disagreement",
 ];
 
-/// What the daemon counts of itself, since its start.
+/// The daemon's counters about its own reporting, since its start.
 #[derive(Debug, Clone, Default)]
 pub struct DaemonCounters {
     /// Requests to the admin server, by path and HTTP status code.
@@ -66,7 +67,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// All series, at zero. `config_digest` is in hexadecimal digits.
+    /// Creates the metrics with all series at zero. `config_digest` is in hexadecimal digits.
     pub fn new(config: &Config, config_digest: &str) -> Self {
         let holds = Opts::new("holds", "Not shown under this name.");
         let metrics = Self {
@@ -189,8 +190,8 @@ impl Metrics {
         );
     }
 
-    /// Marks a connect to a backend of `service` as one of the first after a failover. The proxy
-    /// has counted it.
+    /// Adds an exemplar that links one of the first connects to a backend after a failover to that
+    /// failover's trace. The proxy has already counted the connect in the histogram.
     pub fn connected_after_failover(
         &self,
         service: &str,
@@ -215,7 +216,7 @@ impl Metrics {
         self.backends.get(&id).map(|counters| &**counters)
     }
 
-    /// Selects the backends whose downtime this daemon counts from now on.
+    /// Sets for each backend whether it is down, so that its downtime is counted from now on.
     pub fn set_down(&self, is_down: impl Fn(BackendId) -> bool) {
         self.backends
             .iter()
@@ -246,7 +247,8 @@ impl Metrics {
         let process = self.process.collect();
         for family in &process {
             if family.name() == "process_cpu_seconds_total" {
-                // The collector counts whole seconds only.
+                // The `prometheus` crate's collector counts whole seconds only, so read the CPU
+                // time here.
                 let time = clock_gettime(ClockId::ProcessCPUTime);
                 families.add(
                     family.name(),

@@ -55,8 +55,8 @@ impl Record {
         }
     }
 
-    /// As a JSON object: `timestamp`, `level`, `event` or `message`, and the fields. Timestamps are
-    /// in UTC and have microseconds, so that they can be sorted as text.
+    /// The record as a JSON object: `timestamp`, `level`, `event` or `message`, and the fields.
+    /// Timestamps are in UTC and have microseconds, so that they can be sorted as text.
     pub fn document(&self) -> Map<String, Value> {
         let (key, text) = match &self.text {
             Text::Event(name) => (EVENT, name),
@@ -97,8 +97,8 @@ impl Record {
         }
     }
 
-    /// The sentence of an event, the text, and `name=value` for each field, without time and level.
-    /// Strings are in quotes.
+    /// The record as text without time and level: an event's sentence, then its name or the
+    /// message, then `name=value` for each field. Strings are in quotes.
     pub(super) fn summary(&self) -> String {
         let (Text::Event(text) | Text::Message(text)) = &self.text;
         let event = VOCABULARY
@@ -109,7 +109,8 @@ impl Record {
         for (name, value) in &self.fields {
             write!(summary, " {name}={value}").expect("a String accepts all text");
         }
-        // Names come from other machines and could contain a terminal's escape sequences.
+        // Replace control characters: names come from other machines, and could contain a
+        // terminal's escape sequences.
         summary.replace(char::is_control, "?")
     }
 

@@ -45,16 +45,17 @@ use super::trace_id::FailoverTrace;
 use chinthe_config::Failure;
 use chinthe_core::Transition;
 
-/// Either variable turns tracing on.
+/// The environment variables with the collector's URL. Either one turns tracing on.
 const ENDPOINTS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
     "OTEL_EXPORTER_OTLP_ENDPOINT",
 ];
-/// `true` turns tracing off.
+/// The environment variable that turns tracing off if it is `true`.
 const DISABLED: &str = "OTEL_SDK_DISABLED";
 /// The service's name, unless `OTEL_SERVICE_NAME` or `OTEL_RESOURCE_ATTRIBUTES` sets another one.
 const SERVICE: &str = "chinthe";
-/// How long a stopping daemon waits for its last spans to be delivered. It holds no VIP any more.
+/// How long a stopping daemon waits for its last spans to be delivered. By then it holds no VIP, so
+/// no client waits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends the spans of this node to a collector.
@@ -70,7 +71,8 @@ pub struct Tracing {
 /// The takeover to which a span belongs.
 #[derive(Debug, Clone, Copy)]
 pub struct Takeover<'a> {
-    /// See [`FailoverTrace::of`].
+    /// When the cluster's first node started, in milliseconds since the epoch; see
+    /// [`FailoverTrace::of`].
     pub cluster_started: u64,
     /// The VIP's name.
     pub vip: &'a str,
@@ -169,8 +171,9 @@ impl Tracing {
             .with_tracked_inactivity(false)
     }
 
-    /// This node has just announced a VIP that it took over. `announce` is the time from the
-    /// kernel's acknowledgement of the address to the announcement.
+    /// Sends the root span of a failover and its phases, right after this node has announced a VIP
+    /// that it took over. `announce` is the time from the kernel's acknowledgement of the address
+    /// to the announcement.
     pub fn failover(&self, takeover: &Takeover<'_>, transition: &Transition, announce: Duration) {
         let Some(phases) = transition.phases else {
             return;
@@ -214,19 +217,21 @@ impl Tracing {
         }
     }
 
-    /// The first client of this new holder has just connected, `duration` after the announcement.
+    /// Sends the span for the first client of this new holder, which has just connected, `duration`
+    /// after the announcement.
     pub fn first_connection(&self, takeover: &Takeover<'_>, duration: Duration) {
         self.child("first_connection", takeover, duration, &[]);
     }
 
-    /// This node has just released the VIP, `duration` after its decision.
+    /// Sends the span for this node's release of the VIP, which has just ended, `duration` after
+    /// its decision.
     pub fn release(&self, takeover: &Takeover<'_>, transition: &Transition, duration: Duration) {
         let cause = KeyValue::new("chinthe.cause", transition.cause.as_str());
         self.child("release", takeover, duration, &[cause]);
     }
 
-    /// This node has just seen that another node took the VIP over, `duration` after the old
-    /// holder's last message.
+    /// Sends the span for this node's notice that another node took the VIP over, `duration` after
+    /// the old holder's last message.
     pub fn observe(&self, takeover: &Takeover<'_>, duration: Duration) {
         self.child("observe", takeover, duration, &[]);
     }
@@ -234,7 +239,8 @@ impl Tracing {
     /// Delivers the waiting spans, for two seconds at most. Must be called after this node has
     /// released all VIPs.
     pub fn finish(self) {
-        // Fails if the collector does not answer in time. The spans are lost then.
+        // The shutdown fails if the collector does not answer in time. The remaining spans are lost
+        // then.
         let _ = self.provider.shutdown_with_timeout(SHUTDOWN_TIMEOUT);
     }
 
@@ -293,7 +299,8 @@ impl Tracing {
     }
 }
 
-/// The context of a child of the trace's root span, which another node may have sent.
+/// The context that makes a span a child of the failover's root span, which another node may have
+/// sent.
 fn parent(trace: FailoverTrace) -> Context {
     Context::new().with_remote_span_context(SpanContext::new(
         trace.trace,

@@ -126,14 +126,16 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
     }
 }
 
-/// The alerts take their objects from these series. They leave out what other nodes have sent, so
-/// that the label `node` of a target names the node that has the problem.
+/// Adds `chinthe_node_problems`, from which the alerts take their subjects. Problems that only
+/// other nodes have sent are left out, so that the label `node` of a scrape target names the node
+/// that has the problem.
 fn add_own_problems(families: &mut Families<'_>, status: &Status) {
     let mut counts = BTreeMap::<_, usize>::new();
     for problem in &status.problems {
         let is_own = problem.nodes.is_empty() || problem.nodes.contains(&status.node);
         if is_own && problem.kind.degrades() {
-            // A problem that several nodes have with themselves has the first of them as its subject.
+            // If several nodes have the same problem with themselves, the merged problem has the
+            // first of them as its subject. Use this node's name instead.
             let is_of_node = problem.nodes.first() == Some(&problem.subject);
             let subject = if is_of_node {
                 &status.node

@@ -17,7 +17,7 @@ pub struct Syslog {
 }
 
 impl Syslog {
-    /// `node` is the host name in the messages.
+    /// Opens the socket. `node` is the host name that the messages carry.
     pub fn new(server: SocketAddr, facility: Facility, node: &str) -> io::Result<Self> {
         let any = if server.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
@@ -34,7 +34,7 @@ impl Syslog {
         })
     }
 
-    /// Never blocks. An unreachable server gets nothing.
+    /// Sends a record. Never blocks, and drops the record if it can't be sent.
     pub fn send(&self, record: &Record) {
         let _ = self
             .socket

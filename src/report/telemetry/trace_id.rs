@@ -14,7 +14,7 @@ pub struct FailoverTrace {
     pub root: SpanId,
 }
 
-/// The context of the hash, which makes it different from other hashes of the same text.
+/// The BLAKE3 context string, which makes the trace ids differ from other hashes of the same text.
 const CONTEXT: &str = "chinthe 2026-11-22 trace of a failover";
 
 impl FailoverTrace {
@@ -23,7 +23,8 @@ impl FailoverTrace {
     pub fn of(cluster: &str, started: u64, vip: &str, term: u32) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
         for name in [cluster, vip] {
-            // With the length, so that no two pairs of names are the same text.
+            // Hash each name with its length, so that different pairs of names never give the same
+            // input.
             hasher
                 .update(&(name.len() as u64).to_be_bytes())
                 .update(name.as_bytes());
@@ -35,7 +36,7 @@ impl FailoverTrace {
         let mut root = [0; 8];
         trace.copy_from_slice(&bytes[..16]);
         root.copy_from_slice(&bytes[16..24]);
-        // Zero is not a valid id.
+        // W3C Trace Context forbids an id of all zeros, so set the last bit in that case.
         trace[15] |= u8::from(trace == [0; 16]);
         root[7] |= u8::from(root == [0; 8]);
         Self {

@@ -7,7 +7,7 @@ use crate::admin::overrides::{OverrideList, OverrideSetting};
 use crate::status::{AdminState, Vip};
 use chinthe_core::OverrideTarget;
 
-/// The buttons of a node or a backend.
+/// The buttons that set a node or a backend to drain, maint or ready.
 pub(super) fn state_buttons(kind: &str, name: &str) -> Markup {
     html! {
         @for state in [AdminState::Drain, AdminState::Maint, AdminState::Ready] {
@@ -47,7 +47,7 @@ pub(super) fn move_button(vip: &Vip, overrides: &OverrideList) -> Markup {
             }
         }
         p.action {
-            // Names contain no spaces.
+            // `data-nodes` can be separated by spaces, because names contain none.
             button type="button" data-kind="vip" data-name=(vip.name) data-state="move"
                 data-nodes=(others.join(" ")) data-moved[preferred.is_some()] disabled[disabled]
                 title=[disabled.then_some("no other node can hold it")]

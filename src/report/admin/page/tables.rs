@@ -11,9 +11,10 @@ use crate::status::{
     AdminState, Backend, Member, MemberState, ProblemKind, Service, Status, Verdict, Vip, VipState,
 };
 
-/// In larger clusters, the health views of all nodes share one column.
+/// With up to this many nodes, each node's verdict on a backend has a column of its own. In larger
+/// clusters all share one.
 const MAX_VIEW_COLUMNS: usize = 9;
-/// A service shows this many backends. The others are folded.
+/// The page shows this many backends of a service. The others are folded away.
 const BACKENDS: usize = 12;
 
 pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) -> Markup {
@@ -41,7 +42,7 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
     }
 }
 
-/// The time since `since` in its largest unit.
+/// The time that has passed since `since`, rounded to its largest unit.
 fn duration(since: Timestamp, now: Timestamp) -> Markup {
     let text = duration_text(now.duration_since(since).as_secs().max(0) as u64);
     html! { time datetime=(format!("{since:.0}")) title=(format!("since {since:.0}")) { (text) } }
@@ -103,7 +104,7 @@ fn member_state(member: &Member) -> Markup {
 /// A node's priority for a VIP, and whether it holds the VIP.
 fn priority(vip: &Vip, member: &Member) -> Markup {
     let holds = vip.holder.as_ref() == Some(&member.name);
-    // This node is active although another node is the holder.
+    // Split brain: this node is active, although it knows another node as the holder.
     let also_holds = member.own && vip.state == VipState::Active && !holds;
     let base = member
         .own
@@ -160,7 +161,7 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
                     b { (up(&backends)) " of " (backends.len()) } " backends up, connections on all nodes: " b { (service.cluster_connections()) } " open"
                     @if let Some(limit) = service.connections_limit { " (at most " (limit) " on a node)" }
                     @if let Some(total) = total {
-                        // The script replaces the total by the rate.
+                        // The page's script replaces this total by the rate of new connections.
                         ", " b data-rate=(service.name) data-live="" { (total) } span data-live="" { " in total" }
                     }
                     @if rejected > 0 { ", " span.differs { (rejected) " rejected by this node" } }
@@ -180,7 +181,8 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
     }
 }
 
-/// Whether a node reports that the backend is silent.
+/// Whether any node reports the problem `backend_silent`: the backend has sent its last clients no
+/// reply.
 fn is_silent(service: &Service, backend: &Backend, status: &Status) -> bool {
     status.problems.iter().any(|problem| {
         problem.kind == ProblemKind::BackendSilent
@@ -194,7 +196,8 @@ fn backend_table(
     status: &Status,
     now: Timestamp,
 ) -> Markup {
-    // Columns with equal verdicts would only push the numbers out of view.
+    // If all nodes agree on all backends, a column for each node would only push the traffic
+    // figures out of view.
     let is_unanimous =
         |backend: &&Backend| backend.views.values().all(|view| *view == backend.health);
     let has_view_columns =
@@ -267,12 +270,12 @@ fn health(health: Verdict) -> Markup {
     html! { span class=(class) { (health.as_str()) } }
 }
 
-/// Whether a health view differs from the one that the cluster agrees on.
+/// Whether one node's verdict on a backend differs from that of the majority.
 fn differs(view: Verdict, backend: &Backend) -> bool {
     view != Verdict::Unknown && view != backend.agreed
 }
 
-/// One node's health view of a backend.
+/// The table cell with one node's verdict on a backend.
 fn view(backend: &Backend, node: &str) -> Markup {
     html! {
         @match backend.views.get(node) {
@@ -282,7 +285,8 @@ fn view(backend: &Backend, node: &str) -> Markup {
     }
 }
 
-/// The number of nodes for each health view, and the names of those that differ from the cluster.
+/// How many nodes see a backend as up and as down, with the names of those that differ from the
+/// majority.
 fn view_counts(backend: &Backend) -> Markup {
     let count = |health| {
         backend

@@ -14,7 +14,7 @@ fn status() -> Status {
     serde_json::from_str(SAMPLE).expect("a valid status")
 }
 
-/// The page 3 minutes after the first VIP changed its state.
+/// Renders the page as it is 3 minutes after the first VIP changed its state.
 fn render(status: &Status) -> String {
     render_with(status, &OverrideList::default(), &[])
 }

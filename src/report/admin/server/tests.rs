@@ -24,7 +24,8 @@ use crate::admin::{
 use crate::status::{self, Status};
 use crate::telemetry::MetricsFormat;
 
-/// Enough for any reply on a busy machine. Only a failing test waits this long.
+/// The timeout for a reply. It is enough on a busy machine, and only a failing test waits this
+/// long.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A server in a thread of its own, with both listeners.
@@ -38,7 +39,7 @@ struct Server {
 /// A daemon with fixed replies.
 struct TestDaemon {
     metrics: String,
-    /// The age of its status.
+    /// The age of the status that the daemon returns, in milliseconds.
     age_ms: u64,
 }
 
@@ -241,7 +242,7 @@ fn body(reply: &str) -> &str {
     reply.split_once("\r\n\r\n").expect("a head").1
 }
 
-/// The status of a reply that must be a problem document.
+/// Asserts that a reply is a problem document, and returns its status code.
 fn problem_status(reply: &str) -> u64 {
     assert!(
         reply.contains("content-type: application/problem+json\r\n"),
@@ -467,7 +468,8 @@ fn a_head_that_is_too_large_is_refused() {
         format!("X: {}\r\n", "y".repeat(2 * MAX_HEAD)),
     ] {
         let mut stream = server.connect();
-        // The server may close the connection before it has read everything.
+        // The write may fail, because the server can close the connection before it has read
+        // everything.
         let _ = stream.write_all(format!("GET /metrics HTTP/1.1\r\n{head}\r\n").as_bytes());
         let reply = read_all(&mut stream);
         assert!(
@@ -478,7 +480,7 @@ fn a_head_that_is_too_large_is_refused() {
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
 }
 
-/// Short, for tests of clients that stop.
+/// Limits with a short idle timeout, for tests of clients that stall.
 fn short_timeout() -> Limits {
     Limits {
         idle_timeout: Duration::from_millis(50),
@@ -491,7 +493,8 @@ fn a_client_that_never_completes_its_request_is_disconnected() {
     let server = Server::with_limits("slow", short_timeout());
     let mut stream = server.connect();
     let started = Clock::now();
-    // Single bytes do not count as activity.
+    // Send the request byte by byte. That does not count as activity, so the server closes the
+    // connection.
     while stream.write_all(b"G").is_ok() {
         assert!(started.elapsed() < TIMEOUT, "it is still connected");
         thread::yield_now();
@@ -500,7 +503,7 @@ fn a_client_that_never_completes_its_request_is_disconnected() {
 
 #[test]
 fn a_client_that_does_not_read_its_reply_is_disconnected() {
-    // More than the buffers of the sockets can take.
+    // The reply is larger than the sockets' buffers, so the server has to wait for the client.
     const REPLY: usize = 64 << 20;
     let daemon = TestDaemon {
         metrics: "x".repeat(REPLY),
@@ -544,6 +547,6 @@ fn a_new_connection_replaces_the_idlest_one_when_there_are_too_many() {
     let crowd: Vec<TcpStream> = (0..8).map(|_| server.connect()).collect();
     assert!(server.get("/metrics").starts_with("HTTP/1.1 200 OK\r\n"));
     wait_until_closed(&crowd[0]);
-    // The socket has its own limit.
+    // The Unix socket still works, because each listener has its own limit.
     assert!(fetch_status(&Target::Socket(server.socket.clone())).is_ok());
 }

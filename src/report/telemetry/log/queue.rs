@@ -7,9 +7,10 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Capacity for lines: about 2 MB, more than a failover writes at `debug`.
+/// The capacity of the log's queue, in lines. That is about 2 MB, more than a failover writes at
+/// `debug`.
 pub(super) const QUEUE_LINES: usize = 8192;
-/// A blocked reader delays the end of the process by no more than this.
+/// How long a process that ends waits for its log to be written, in case the reader is blocked.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The sending end of the queue.
@@ -26,11 +27,12 @@ struct Counts {
     dropped: AtomicU64,
 }
 
-/// Dropping it waits until the queue is empty, for a second at most.
+/// A guard that, when it is dropped, waits until the log's queue is empty, for a second at most.
 pub(super) struct Flush(Arc<Counts>);
 
 impl Queue {
-    /// Starts the thread that writes each line with one call, as the journal needs it.
+    /// Starts the thread that writes the log. It writes each line with one call, because the
+    /// journal takes each call as one entry.
     pub(super) fn start(mut to: impl Write + Send + 'static) -> io::Result<(Self, Flush)> {
         let (lines, received) = sync_channel::<Vec<u8>>(QUEUE_LINES);
         let counts = Arc::new(Counts::default());
@@ -46,7 +48,7 @@ impl Queue {
         Ok((Self { lines, counts }, flush))
     }
 
-    /// Never blocks. If the queue is full, the line is dropped and counted.
+    /// Queues a line. Never blocks: if the queue is full, the line is dropped and counted.
     pub(super) fn push(&self, line: Vec<u8>) {
         self.counts.waiting.fetch_add(1, Ordering::Relaxed);
         if self.lines.try_send(line).is_err() {

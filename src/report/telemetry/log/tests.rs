@@ -37,7 +37,7 @@ fn lines(format: Format, lines: Queue) -> LineWriter {
     }
 }
 
-/// The log and the event stream of `action`.
+/// Runs `action`, and returns the log and the events that it has produced.
 fn log_of(format: Format, filter: &str, action: impl FnOnce()) -> (String, Vec<Record>) {
     let memory = Memory::default();
     let (writer, guard) = Queue::start(memory.clone()).expect("a thread starts");
@@ -171,7 +171,7 @@ fn a_blocked_reader_does_not_block_the_log_and_dropped_lines_are_counted() {
     let (layer, events) = LogLayer::new(EnvFilter::new("info"), lines(Format::Text, writer));
     let dropped = layer.dropped.clone();
     tracing::subscriber::with_default(Registry::default().with(layer), || {
-        // The writer may have taken one line out of the queue.
+        // Log a few more lines than the queue holds, because the writer may have taken one out.
         for more in 0..QUEUE_LINES as u64 + 10 {
             Event::ServiceNoBackend {
                 service: "myweb",

@@ -388,8 +388,9 @@ fn every_series_exists_from_the_start_at_zero() {
     ] {
         assert_eq!(scrape.of(name).len(), series, "{name}");
     }
-    // No operator has set a state, so the node is ready. No backend has been checked. The
-    // configuration was loaded and the backends' verdicts began when the daemon started.
+    // These series are not zero at the start. No operator has set a state, so the node is ready. No
+    // backend has been checked. The configuration was loaded and the backends' verdicts began when
+    // the daemon started.
     let already = [
         "chinthe_build_info",
         "chinthe_node_info{role=\"member\"}",
@@ -740,7 +741,7 @@ fn the_status_is_shown_as_it_is() {
     is(r#"chinthe_backend_up{service="myweb",backend="web2"}"#, 0.0);
 }
 
-/// The families about backends.
+/// The names of the metric families about backends.
 fn backend_families(scrape: &Scrape) -> BTreeSet<&str> {
     scrape
         .kinds
@@ -924,7 +925,7 @@ fn metrics_for_dashboards_of_haproxy_and_keepalived_are_an_option() {
     );
 }
 
-/// 100 members, 20 services with 10 backends each, 10 VIPs.
+/// The cluster has 100 members, 20 services with 10 backends each, and 10 VIPs.
 #[test]
 fn the_metrics_of_a_large_cluster_are_smaller_than_a_mebibyte() {
     use std::fmt::Write as _;

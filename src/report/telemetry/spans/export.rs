@@ -17,9 +17,10 @@ use opentelemetry_sdk::trace::{Span, SpanData, SpanExporter, SpanProcessor};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// The limit for one request. `OTEL_EXPORTER_OTLP_TIMEOUT` can set a shorter one.
+/// The timeout for one request to the collector. `OTEL_EXPORTER_OTLP_TIMEOUT` can set a shorter
+/// one.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit for a collector's response, which usually has a few bytes.
+/// The most bytes that are read of a collector's response, which usually has only a few.
 const RESPONSE_BYTES: usize = 64 << 10;
 
 /// An HTTP client that blocks. Only the exporter's own thread uses it.
@@ -55,14 +56,15 @@ impl HttpClient for BlockingClient {
     }
 }
 
-/// Each request has its own connection, because traces are rare.
+/// Sends one request to the collector, and blocks until the response. Each request has its own
+/// connection, because traces are rare.
 fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
         .enable_time()
         .build()?;
     let result = runtime.block_on(async { timeout(TIMEOUT, exchange(request)).await });
-    // Does not wait for a name that is still being resolved.
+    // Unlike a drop of the runtime, this doesn't wait for a DNS lookup that is still running.
     runtime.shutdown_background();
     result?
 }
@@ -73,12 +75,14 @@ async fn exchange(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError>
     let authority = format!("{host}:{}", head.uri.port_u16().unwrap_or(80));
     let stream = TcpStream::connect(&authority).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // The connection transfers the data. The response reports its errors.
+    // Hyper's connection has to be polled to transfer the data. Its errors also show in the
+    // response.
     tokio::spawn(connection);
     head.headers
         .entry(header::HOST)
         .or_insert(authority.parse()?);
-    // Only a request to a proxy names the host in its first line (RFC 9112 section 3.2).
+    // Send only the path: only a request to a proxy names the host in its first line (RFC 9112
+    // section 3.2).
     head.uri = head
         .uri
         .path_and_query()

@@ -198,7 +198,7 @@ fn spans_of_the_tracing_crate_are_exported() {
     );
 }
 
-/// Has one span exported by `exporter`.
+/// Ends one span, and lets `exporter` export it.
 fn export_one(exporter: impl SpanExporter + 'static) -> Tracing {
     let counters = SpanCounters::default();
     let provider = SdkTracerProvider::builder()

@@ -113,7 +113,7 @@ fn a_subscriber_stays_connected_as_long_as_it_reads() {
     };
     let server = Server::with_limits("patient", limits);
     let (_, mut reader) = subscribe(&server, "");
-    // 20 comments take several times the idle timeout.
+    // Reading 20 keepalive comments takes several times the idle timeout.
     let lines = reader
         .by_ref()
         .lines()

@@ -80,7 +80,8 @@ fn post(headers: &str, body: &str) -> String {
 impl Server {
     fn send_to_socket(&self, request: &str) -> String {
         let mut stream = self.connect_to_socket();
-        // The server may close the connection before it has read everything.
+        // The write may fail, because the server can close the connection before it has read
+        // everything.
         let _ = stream.write_all(request.as_bytes());
         read_all(&mut stream)
     }
@@ -176,7 +177,7 @@ fn other_web_pages_cannot_change_anything() {
         problem_status(&server.send_to_socket(&post("Origin: null\r\n", DRAIN))),
         403
     );
-    // A form of any page can send this type.
+    // A form on any web page can send `text/plain` without asking, so that type is refused.
     let plain = post("", DRAIN).replace("application/json", "text/plain");
     assert_eq!(problem_status(&server.send_to_socket(&plain)), 415);
 }
