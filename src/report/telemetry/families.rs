@@ -66,7 +66,13 @@ impl<'a> Families<'a> {
     }
 
     /// Adds a series to a counter if the name ends with `_total`, else to a gauge.
-    pub(super) fn add(&mut self, name: &str, labels: Labels<'_>, value: impl Value, help: &str) {
+    pub(super) fn add(
+        &mut self,
+        name: &str,
+        labels: Labels<'_>,
+        value: impl Value + Copy,
+        help: &str,
+    ) {
         let kind = if name.ends_with("_total") {
             "counter"
         } else {
@@ -75,6 +81,14 @@ impl<'a> Families<'a> {
         if let Some(text) = self.family(name, kind, help) {
             write_sample(text, [name, ""], labels, value.as_f64());
             text.push('\n');
+        }
+    }
+
+    /// Adds several series with the same labels. Each row has a name, a value and a help text, as
+    /// in [`add`](Self::add).
+    pub(super) fn add_all(&mut self, labels: Labels<'_>, rows: &[(&str, &dyn Value, &str)]) {
+        for (name, value, help) in rows {
+            self.add(name, labels, value.as_f64(), help);
         }
     }
 
@@ -216,16 +230,16 @@ fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f
 }
 
 /// A value that can be written as a metric's sample.
-pub(super) trait Value: Copy {
+pub(super) trait Value {
     /// The value in base units: seconds for a time, and 1 for true.
-    fn as_f64(self) -> f64;
+    fn as_f64(&self) -> f64;
 }
 
 macro_rules! numbers {
     ($($number:ty),*) => { $(impl Value for $number {
         #[allow(clippy::cast_lossless, reason = "only the 64-bit numbers lose precision, above 2^53")]
-        fn as_f64(self) -> f64 {
-            self as f64
+        fn as_f64(&self) -> f64 {
+            *self as f64
         }
     })* };
 }
@@ -233,14 +247,14 @@ macro_rules! numbers {
 numbers!(f64, i32, u8, u16, u32, u64, usize);
 
 impl Value for bool {
-    fn as_f64(self) -> f64 {
-        f64::from(self)
+    fn as_f64(&self) -> f64 {
+        f64::from(*self)
     }
 }
 
 impl Value for Timestamp {
     /// Seconds since the epoch, to the millisecond.
-    fn as_f64(self) -> f64 {
+    fn as_f64(&self) -> f64 {
         self.as_millisecond() as f64 / 1000.0
     }
 }

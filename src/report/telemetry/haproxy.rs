@@ -60,77 +60,70 @@ fn add_process(
     let started = gauge("process_start_time_seconds");
     let max_fds = gauge("process_max_fds");
 
-    families.add(
-        "haproxy_process_nbproc",
+    families.add_all(
         &[],
-        1,
-        "Number of processes; always 1.",
-    );
-    families.add(
-        "haproxy_process_nbthread",
-        &[],
-        status.proxy.workers,
-        "Threads that relay connections.",
-    );
-    families.add(
-        "haproxy_process_start_time_seconds",
-        &[],
-        started,
-        "Start time since the epoch.",
-    );
-    families.add(
-        "haproxy_process_uptime_seconds",
-        &[],
-        (Timestamp::now().as_duration().as_secs_f64() - started).max(0.0),
-        "Time since the start.",
-    );
-    families.add(
-        "haproxy_process_max_fds",
-        &[],
-        max_fds,
-        "Descriptors that may be open.",
-    );
-    families.add(
-        "haproxy_process_max_connections",
-        &[],
-        limit,
-        "Connections that may be open.",
-    );
-    families.add(
-        "haproxy_process_hard_max_connections",
-        &[],
-        limit,
-        "Connections that may be open, as at the start.",
-    );
-    families.add(
-        "haproxy_process_current_connections",
-        &[],
-        sum(|service| service.connections_active),
-        "Clients' connections that are open.",
-    );
-    families.add(
-        "haproxy_process_connections_total",
-        &[],
-        accepted,
-        "Clients' connections accepted.",
-    );
-    families.add(
-        "haproxy_process_requests_total",
-        &[],
-        accepted,
-        "Clients' connections accepted; in TCP mode one request each.",
-    );
-    families.add(
-        "haproxy_process_bytes_out_total",
-        &[],
-        sum(|service| service.traffic.bytes.sent),
-        "Bytes sent to clients.",
-    );
-    families.add(
-        "haproxy_process_dropped_logs_total",
-        &[],
-        daemon.log_lines_dropped,
-        "Log lines dropped.",
+        &[
+            (
+                "haproxy_process_nbproc",
+                &1,
+                "Number of processes; always 1.",
+            ),
+            (
+                "haproxy_process_nbthread",
+                &status.proxy.workers,
+                "Threads that relay connections.",
+            ),
+            (
+                "haproxy_process_start_time_seconds",
+                &started,
+                "Start time since the epoch.",
+            ),
+            (
+                "haproxy_process_uptime_seconds",
+                &(Timestamp::now().as_duration().as_secs_f64() - started).max(0.0),
+                "Time since the start.",
+            ),
+            (
+                "haproxy_process_max_fds",
+                &max_fds,
+                "Descriptors that may be open.",
+            ),
+            (
+                "haproxy_process_max_connections",
+                &limit,
+                "Connections that may be open.",
+            ),
+            (
+                "haproxy_process_hard_max_connections",
+                &limit,
+                "Connections that may be open, as at the start.",
+            ),
+            (
+                "haproxy_process_current_connections",
+                &sum(|service| service.connections_active),
+                "Clients' connections that are open.",
+            ),
+            (
+                "haproxy_process_connections_total",
+                &accepted,
+                "Clients' connections accepted.",
+            ),
+            (
+                "haproxy_process_requests_total",
+                &accepted,
+                "Clients' connections accepted; in TCP mode one request each.",
+            ),
+            (
+                "haproxy_process_bytes_out_total",
+                &sum(|service| service.traffic.bytes.sent),
+                "Bytes sent to clients.",
+            ),
+            (
+                "haproxy_process_dropped_logs_total",
+                &daemon.log_lines_dropped,
+                "Log lines dropped.",
+            ),
+        ],
     );
 }
 
@@ -146,59 +139,55 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
             "State of the frontend: 1 for the current one.",
         );
     }
-    families.add(
-        "haproxy_frontend_current_sessions",
+    families.add_all(
         &proxy,
-        service.connections_active,
-        "Clients' connections that are open.",
-    );
-    families.add(
-        "haproxy_frontend_limit_sessions",
-        &proxy,
-        limit,
-        "Connections that may be open, over all frontends.",
-    );
-    families.add(
-        "haproxy_frontend_sessions_total",
-        &proxy,
-        accepted,
-        "Clients' connections accepted.",
-    );
-    families.add(
-        "haproxy_frontend_connections_total",
-        &proxy,
-        accepted,
-        "Clients' connections accepted.",
-    );
-    families.add(
-        "haproxy_frontend_bytes_in_total",
-        &proxy,
-        service.traffic.bytes.received,
-        "Bytes from clients.",
-    );
-    families.add(
-        "haproxy_frontend_bytes_out_total",
-        &proxy,
-        service.traffic.bytes.sent,
-        "Bytes to clients.",
-    );
-    families.add(
-        "haproxy_frontend_denied_connections_total",
-        &proxy,
-        rejected(service, Rejection::SourceLimit),
-        "Connections refused because their client had too many.",
-    );
-    families.add(
-        "haproxy_frontend_denied_sessions_total",
-        &proxy,
-        0,
-        "Sessions refused by a rule; always 0.",
-    );
-    families.add(
-        "haproxy_frontend_internal_errors_total",
-        &proxy,
-        rejected(service, Rejection::Resources),
-        "Connections closed because this host had no resources left.",
+        &[
+            (
+                "haproxy_frontend_current_sessions",
+                &service.connections_active,
+                "Clients' connections that are open.",
+            ),
+            (
+                "haproxy_frontend_limit_sessions",
+                &limit,
+                "Connections that may be open, over all frontends.",
+            ),
+            (
+                "haproxy_frontend_sessions_total",
+                &accepted,
+                "Clients' connections accepted.",
+            ),
+            (
+                "haproxy_frontend_connections_total",
+                &accepted,
+                "Clients' connections accepted.",
+            ),
+            (
+                "haproxy_frontend_bytes_in_total",
+                &service.traffic.bytes.received,
+                "Bytes from clients.",
+            ),
+            (
+                "haproxy_frontend_bytes_out_total",
+                &service.traffic.bytes.sent,
+                "Bytes to clients.",
+            ),
+            (
+                "haproxy_frontend_denied_connections_total",
+                &rejected(service, Rejection::SourceLimit),
+                "Connections refused because their client had too many.",
+            ),
+            (
+                "haproxy_frontend_denied_sessions_total",
+                &0,
+                "Sessions refused by a rule; always 0.",
+            ),
+            (
+                "haproxy_frontend_internal_errors_total",
+                &rejected(service, Rejection::Resources),
+                "Connections closed because this host had no resources left.",
+            ),
+        ],
     );
 }
 
@@ -227,137 +216,116 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
             "State of the backend: 1 for the current one.",
         );
     }
-    families.add(
-        "haproxy_backend_active_servers",
+    families.add_all(
         &proxy,
-        active,
-        "Servers in use.",
-    );
-    families.add(
-        "haproxy_backend_backup_servers",
-        &proxy,
-        0,
-        "Backup servers in use; always 0.",
-    );
-    families.add(
-        "haproxy_backend_weight",
-        &proxy,
-        weight,
-        "Weight of the servers in use.",
-    );
-    families.add(
-        "haproxy_backend_uweight",
-        &proxy,
-        weight,
-        "Weight of the servers in use, as operators set it.",
-    );
-    families.add(
-        "haproxy_backend_current_sessions",
-        &proxy,
-        sum(&|server| server.connections_active),
-        "Connections to servers that are open.",
-    );
-    families.add(
-        "haproxy_backend_current_queue",
-        &proxy,
-        traffic.waiting,
-        "Clients that wait for a usable server.",
-    );
-    families.add(
-        "haproxy_backend_limit_sessions",
-        &proxy,
-        limit,
-        "Connections that may be open, over all backends.",
-    );
-    families.add(
-        "haproxy_backend_connect_time_average_seconds",
-        &proxy,
-        connect_time,
-        "Average duration of a connect since the start.",
-    );
-    families.add(
-        "haproxy_backend_sessions_total",
-        &proxy,
-        service.connections_total.unwrap_or(0),
-        "Clients' connections handed to it.",
-    );
-    families.add(
-        "haproxy_backend_connection_attempts_total",
-        &proxy,
-        sum(&attempts),
-        "Attempts to connect to a server.",
-    );
-    families.add(
-        "haproxy_backend_loadbalanced_total",
-        &proxy,
-        sum(&attempts),
-        "Times that one of its servers was selected.",
-    );
-    families.add(
-        "haproxy_backend_connection_errors_total",
-        &proxy,
-        sum(&failures),
-        "Attempts to connect to a server that failed.",
-    );
-    families.add(
-        "haproxy_backend_retry_warnings_total",
-        &proxy,
-        0,
-        "Further attempts with the same server; always 0.",
-    );
-    families.add(
-        "haproxy_backend_redispatch_warnings_total",
-        &proxy,
-        traffic.retries,
-        "Further attempts with another server.",
-    );
-    families.add(
-        "haproxy_backend_client_aborts_total",
-        &proxy,
-        rejected(service, Rejection::ClientGone) + sum(&client_aborts),
-        "Connections that clients have reset, or closed before they had a server.",
-    );
-    families.add(
-        "haproxy_backend_server_aborts_total",
-        &proxy,
-        sum(&server_aborts),
-        "Connections that servers have reset.",
-    );
-    families.add(
-        "haproxy_backend_response_errors_total",
-        &proxy,
-        sum(&|server| response_errors(server)),
-        "Connections that servers have reset, or have left without a reply.",
-    );
-    families.add(
-        "haproxy_backend_response_time_average_seconds",
-        &proxy,
-        response_time,
-        "Average time to a server's first byte since the start.",
-    );
-    families.add(
-        "haproxy_backend_internal_errors_total",
-        &proxy,
-        rejected(service, Rejection::Resources),
-        "Connections closed because this host had no resources left.",
-    );
-    families.add(
-        "haproxy_backend_check_up_down_total",
-        &proxy,
-        downs,
-        "Times that one of its servers went down.",
-    );
-    families.add(
-        "haproxy_backend_bytes_in_total",
-        &proxy,
-        traffic.bytes.received,
-        "Bytes to servers.",
-    );
-    families.add(
-        "haproxy_backend_bytes_out_total",
-        &proxy,
-        traffic.bytes.sent,
-        "Bytes from servers.",
+        &[
+            ("haproxy_backend_active_servers", &active, "Servers in use."),
+            (
+                "haproxy_backend_backup_servers",
+                &0,
+                "Backup servers in use; always 0.",
+            ),
+            (
+                "haproxy_backend_weight",
+                &weight,
+                "Weight of the servers in use.",
+            ),
+            (
+                "haproxy_backend_uweight",
+                &weight,
+                "Weight of the servers in use, as operators set it.",
+            ),
+            (
+                "haproxy_backend_current_sessions",
+                &sum(&|server| server.connections_active),
+                "Connections to servers that are open.",
+            ),
+            (
+                "haproxy_backend_current_queue",
+                &traffic.waiting,
+                "Clients that wait for a usable server.",
+            ),
+            (
+                "haproxy_backend_limit_sessions",
+                &limit,
+                "Connections that may be open, over all backends.",
+            ),
+            (
+                "haproxy_backend_connect_time_average_seconds",
+                &connect_time,
+                "Average duration of a connect since the start.",
+            ),
+            (
+                "haproxy_backend_sessions_total",
+                &service.connections_total.unwrap_or(0),
+                "Clients' connections handed to it.",
+            ),
+            (
+                "haproxy_backend_connection_attempts_total",
+                &sum(&attempts),
+                "Attempts to connect to a server.",
+            ),
+            (
+                "haproxy_backend_loadbalanced_total",
+                &sum(&attempts),
+                "Times that one of its servers was selected.",
+            ),
+            (
+                "haproxy_backend_connection_errors_total",
+                &sum(&failures),
+                "Attempts to connect to a server that failed.",
+            ),
+            (
+                "haproxy_backend_retry_warnings_total",
+                &0,
+                "Further attempts with the same server; always 0.",
+            ),
+            (
+                "haproxy_backend_redispatch_warnings_total",
+                &traffic.retries,
+                "Further attempts with another server.",
+            ),
+            (
+                "haproxy_backend_client_aborts_total",
+                &(rejected(service, Rejection::ClientGone) + sum(&client_aborts)),
+                "Connections that clients have reset, or closed before they had a server.",
+            ),
+            (
+                "haproxy_backend_server_aborts_total",
+                &sum(&server_aborts),
+                "Connections that servers have reset.",
+            ),
+            (
+                "haproxy_backend_response_errors_total",
+                &sum(&|server| response_errors(server)),
+                "Connections that servers have reset, or have left without a reply.",
+            ),
+            (
+                "haproxy_backend_response_time_average_seconds",
+                &response_time,
+                "Average time to a server's first byte since the start.",
+            ),
+            (
+                "haproxy_backend_internal_errors_total",
+                &rejected(service, Rejection::Resources),
+                "Connections closed because this host had no resources left.",
+            ),
+            (
+                "haproxy_backend_check_up_down_total",
+                &downs,
+                "Times that one of its servers went down.",
+            ),
+            (
+                "haproxy_backend_bytes_in_total",
+                &traffic.bytes.received,
+                "Bytes to servers.",
+            ),
+            (
+                "haproxy_backend_bytes_out_total",
+                &traffic.bytes.sent,
+                "Bytes from servers.",
+            ),
+        ],
     );
 }
 
@@ -386,119 +354,105 @@ fn add_server(families: &mut Families<'_>, service: &str, server: &Backend, coun
             "State of the server: 1 for the current one.",
         );
     }
-    families.add(
-        "haproxy_server_weight",
+    families.add_all(
         &labels,
-        server.weight,
-        "The server's weight.",
-    );
-    families.add(
-        "haproxy_server_uweight",
-        &labels,
-        server.weight,
-        "The server's weight, as operators set it.",
-    );
-    families.add(
-        "haproxy_server_current_sessions",
-        &labels,
-        server.connections_active,
-        "Connections to the server that are open.",
-    );
-    families.add(
-        "haproxy_server_used_connections_current",
-        &labels,
-        server.connections_active,
-        "Connections to the server that are in use.",
-    );
-    families.add(
-        "haproxy_server_current_queue",
-        &labels,
-        0,
-        "Requests in a queue; always 0.",
-    );
-    families.add(
-        "haproxy_server_check_duration_seconds",
-        &labels,
-        check_duration,
-        "Duration of the last successful health check.",
-    );
-    families.add(
-        "haproxy_server_sessions_total",
-        &labels,
-        connected,
-        "Connections established.",
-    );
-    families.add(
-        "haproxy_server_connection_attempts_total",
-        &labels,
-        attempts(server),
-        "Attempts to connect.",
-    );
-    families.add(
-        "haproxy_server_connection_errors_total",
-        &labels,
-        failures(server),
-        "Attempts to connect that failed.",
-    );
-    families.add(
-        "haproxy_server_client_aborts_total",
-        &labels,
-        client_aborts(server),
-        "Connections that clients have reset.",
-    );
-    families.add(
-        "haproxy_server_server_aborts_total",
-        &labels,
-        server_aborts(server),
-        "Connections that the server has reset.",
-    );
-    families.add(
-        "haproxy_server_response_errors_total",
-        &labels,
-        response_errors(server),
-        "Connections that the server has reset, or has left without a reply.",
-    );
-    families.add(
-        "haproxy_server_response_time_average_seconds",
-        &labels,
-        traffic.mean_reply_time().unwrap_or_default().as_secs_f64(),
-        "Average time to the server's first byte since the start.",
-    );
-    families.add(
-        "haproxy_server_loadbalanced_total",
-        &labels,
-        attempts(server),
-        "Times that the server was selected.",
-    );
-    families.add(
-        "haproxy_server_check_last_change_seconds",
-        &labels,
-        last_change.max(0.0),
-        "Time since the last change between up and down.",
-    );
-    families.add(
-        "haproxy_server_check_failures_total",
-        &labels,
-        failed_checks,
-        "Health checks that failed.",
-    );
-    families.add(
-        "haproxy_server_check_up_down_total",
-        &labels,
-        downs,
-        "Times that the server went down.",
-    );
-    families.add(
-        "haproxy_server_bytes_in_total",
-        &labels,
-        traffic.bytes.received,
-        "Bytes to the server.",
-    );
-    families.add(
-        "haproxy_server_bytes_out_total",
-        &labels,
-        traffic.bytes.sent,
-        "Bytes from the server.",
+        &[
+            (
+                "haproxy_server_weight",
+                &server.weight,
+                "The server's weight.",
+            ),
+            (
+                "haproxy_server_uweight",
+                &server.weight,
+                "The server's weight, as operators set it.",
+            ),
+            (
+                "haproxy_server_current_sessions",
+                &server.connections_active,
+                "Connections to the server that are open.",
+            ),
+            (
+                "haproxy_server_used_connections_current",
+                &server.connections_active,
+                "Connections to the server that are in use.",
+            ),
+            (
+                "haproxy_server_current_queue",
+                &0,
+                "Requests in a queue; always 0.",
+            ),
+            (
+                "haproxy_server_check_duration_seconds",
+                &check_duration,
+                "Duration of the last successful health check.",
+            ),
+            (
+                "haproxy_server_sessions_total",
+                &connected,
+                "Connections established.",
+            ),
+            (
+                "haproxy_server_connection_attempts_total",
+                &attempts(server),
+                "Attempts to connect.",
+            ),
+            (
+                "haproxy_server_connection_errors_total",
+                &failures(server),
+                "Attempts to connect that failed.",
+            ),
+            (
+                "haproxy_server_client_aborts_total",
+                &client_aborts(server),
+                "Connections that clients have reset.",
+            ),
+            (
+                "haproxy_server_server_aborts_total",
+                &server_aborts(server),
+                "Connections that the server has reset.",
+            ),
+            (
+                "haproxy_server_response_errors_total",
+                &response_errors(server),
+                "Connections that the server has reset, or has left without a reply.",
+            ),
+            (
+                "haproxy_server_response_time_average_seconds",
+                &traffic.mean_reply_time().unwrap_or_default().as_secs_f64(),
+                "Average time to the server's first byte since the start.",
+            ),
+            (
+                "haproxy_server_loadbalanced_total",
+                &attempts(server),
+                "Times that the server was selected.",
+            ),
+            (
+                "haproxy_server_check_last_change_seconds",
+                &last_change.max(0.0),
+                "Time since the last change between up and down.",
+            ),
+            (
+                "haproxy_server_check_failures_total",
+                &failed_checks,
+                "Health checks that failed.",
+            ),
+            (
+                "haproxy_server_check_up_down_total",
+                &downs,
+                "Times that the server went down.",
+            ),
+            (
+                "haproxy_server_bytes_in_total",
+                &traffic.bytes.received,
+                "Bytes to the server.",
+            ),
+            (
+                "haproxy_server_bytes_out_total",
+                &traffic.bytes.sent,
+                "Bytes from the server.",
+            ),
+        ],
     );
 }
 

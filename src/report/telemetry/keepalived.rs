@@ -61,41 +61,40 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metric
         }
         let [acquired, released] = ["acquired", "released"]
             .map(|change| metrics.holds.with_label_values(&[&*vip.name, change]).get());
-        families.add(
-            "keepalived_become_master_total",
+        families.add_all(
             &labels,
-            acquired,
-            "Times that this node became the holder.",
-        );
-        families.add(
-            "keepalived_release_master_total",
-            &labels,
-            released,
-            "Times that this node released the VIP.",
-        );
-        families.add(
-            "keepalived_advertisements_sent_total",
-            &labels,
-            sent,
-            "Advertisements sent. Each one is for all VIPs.",
-        );
-        families.add(
-            "keepalived_advertisements_received_total",
-            &labels,
-            received,
-            "Advertisements received. Each one is for all VIPs.",
-        );
-        families.add(
-            "keepalived_packet_length_errors_total",
-            &labels,
-            malformed,
-            "Advertisements that were too short or malformed.",
-        );
-        families.add(
-            "keepalived_authentication_failure_total",
-            &labels,
-            unauthentic,
-            "Advertisements that were encrypted with another secret, forged or replayed.",
+            &[
+                (
+                    "keepalived_become_master_total",
+                    &acquired,
+                    "Times that this node became the holder.",
+                ),
+                (
+                    "keepalived_release_master_total",
+                    &released,
+                    "Times that this node released the VIP.",
+                ),
+                (
+                    "keepalived_advertisements_sent_total",
+                    &sent,
+                    "Advertisements sent. Each one is for all VIPs.",
+                ),
+                (
+                    "keepalived_advertisements_received_total",
+                    &received,
+                    "Advertisements received. Each one is for all VIPs.",
+                ),
+                (
+                    "keepalived_packet_length_errors_total",
+                    &malformed,
+                    "Advertisements that were too short or malformed.",
+                ),
+                (
+                    "keepalived_authentication_failure_total",
+                    &unauthentic,
+                    "Advertisements that were encrypted with another secret, forged or replayed.",
+                ),
+            ],
         );
     }
     for check in &status.checks {

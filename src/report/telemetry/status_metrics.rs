@@ -1,4 +1,5 @@
-//! The metrics that show values of the status. To add one, add a call of [`Families::add`].
+//! The metrics that show values of the status. To add one, add a call of [`Families::add`], or a
+//! row to a call of [`Families::add_all`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,8 +50,6 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
         1,
         "Role of this node: a member can hold VIPs, a witness only votes; always 1.",
     );
-    families.add("chinthe_ready", &[], status.ready,
-        "Whether this node can serve: it listens, has checked all backends and has received its peers' state. With a majority it also votes.");
     for &state in AdminState::VARIANTS {
         families.add(
             "chinthe_node_admin_state",
@@ -80,30 +79,53 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
             "Whether the command of a `[[check]]` succeeds.",
         );
     }
-    families.add("chinthe_proxy_connections_limit", &[], status.proxy.connections_limit,
-        "Clients' connections that may be open at once, over all services. Further clients wait in the kernel.");
-    families.add("chinthe_proxy_accept_pauses_total", &[], status.proxy.accept_pauses,
-        "Times that a worker stopped accepting, because it had reached its limit of connections or descriptors.");
 
     let forwarding = status.forwarding.clone().unwrap_or_default();
-    families.add("chinthe_forwarding_copies", &[], forwarding.copies,
-        "Open connections of other nodes that this one would continue. Only for services with `forward = \"kernel\"`.");
-    families.add("chinthe_forwarding_delay_seconds", &[], forwarding.delay_microseconds as f64 / 1e6,
-        "The time from sending the latest change of a connection until the slowest node confirms it.");
-    families.add("chinthe_forwarding_unconfirmed", &[], forwarding.unconfirmed,
-        "Changes of connections that another node has not confirmed. If this node died now, these connections would end.");
 
-    families.add(
-        "chinthe_log_lines_dropped_total",
+    families.add_all(
         &[],
-        daemon.log_lines_dropped,
-        "Log lines dropped because standard error was blocked.",
-    );
-    families.add(
-        "chinthe_events_dropped_total",
-        &[],
-        daemon.events_dropped,
-        "Events that are missing in the event stream because its queue was full.",
+        &[
+            (
+                "chinthe_ready",
+                &status.ready,
+                "Whether this node can serve: it listens, has checked all backends and has received its peers' state. With a majority it also votes.",
+            ),
+            (
+                "chinthe_proxy_connections_limit",
+                &status.proxy.connections_limit,
+                "Clients' connections that may be open at once, over all services. Further clients wait in the kernel.",
+            ),
+            (
+                "chinthe_proxy_accept_pauses_total",
+                &status.proxy.accept_pauses,
+                "Times that a worker stopped accepting, because it had reached its limit of connections or descriptors.",
+            ),
+            (
+                "chinthe_forwarding_copies",
+                &forwarding.copies,
+                "Open connections of other nodes that this one would continue. Only for services with `forward = \"kernel\"`.",
+            ),
+            (
+                "chinthe_forwarding_delay_seconds",
+                &(forwarding.delay_microseconds as f64 / 1e6),
+                "The time from sending the latest change of a connection until the slowest node confirms it.",
+            ),
+            (
+                "chinthe_forwarding_unconfirmed",
+                &forwarding.unconfirmed,
+                "Changes of connections that another node has not confirmed. If this node died now, these connections would end.",
+            ),
+            (
+                "chinthe_log_lines_dropped_total",
+                &daemon.log_lines_dropped,
+                "Log lines dropped because standard error was blocked.",
+            ),
+            (
+                "chinthe_events_dropped_total",
+                &daemon.events_dropped,
+                "Events that are missing in the event stream because its queue was full.",
+            ),
+        ],
     );
     for (stage, spans) in [
         ("ended", daemon.spans_ended),
@@ -207,34 +229,6 @@ fn add_cluster(families: &mut Families<'_>, status: &Status) {
 fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
     let name = ("vip", vip.name.as_str());
 
-    families.add(
-        "chinthe_vip_active",
-        &[name],
-        vip.state == VipState::Active,
-        "Whether this node holds the VIP.",
-    );
-    families.add("chinthe_vip_share", &[name], vip.share_of(node),
-        "This node's part of the VIP's new connections, 0 to 1. Without `active = \"all\"` the holder has 1.");
-    families.add(
-        "chinthe_vip_eligible",
-        &[name],
-        vip.state != VipState::Initialize,
-        "Whether this node holds the VIP or could hold it.",
-    );
-    families.add(
-        "chinthe_vip_address_present",
-        &[name],
-        vip.address_present,
-        "Whether the kernel has all of the VIP's addresses on this node.",
-    );
-    families.add("chinthe_vip_draining", &[name], vip.draining_connections.is_some(),
-        "Whether this node keeps the VIP's addresses, hidden from the network, for connections from before a planned move.");
-    families.add(
-        "chinthe_vip_draining_connections",
-        &[name],
-        vip.draining_connections.unwrap_or(0),
-        "Open connections that continue on this node although another one holds the VIP now.",
-    );
     if let Some(holder) = &vip.holder {
         families.add("chinthe_vip_holder_info", &[name, ("holder", holder)], 1,
             "The VIP's holder, as far as this node knows; always 1, and no series while there is no holder.");
@@ -243,18 +237,6 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
         families.add("chinthe_vip_path_up", &[name, ("service", service)], *works,
             "Whether this node reaches the service through the VIP. Only the nodes that check the VIP have a series.");
     }
-    families.add(
-        "chinthe_vip_term",
-        &[name],
-        vip.term,
-        "Number of the VIP's latest election that this node knows of.",
-    );
-    families.add(
-        "chinthe_vip_last_transition_timestamp_seconds",
-        &[name],
-        vip.since,
-        "When the VIP's state on this node last changed, or the daemon started.",
-    );
     for (kind, priority) in [
         ("base", vip.base_priority),
         ("effective", vip.effective_priority),
@@ -267,19 +249,62 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
         families.add("chinthe_vip_track_weight", &labels, track.weight,
             "What a tracked service or check adds to this node's priority; 0 if it only decides on eligibility.");
     }
-    families.add(
-        "chinthe_vip_grants",
+    families.add_all(
         &[name],
-        vip.grants
-            .as_ref()
-            .map_or(0, |grants| grants.granted_by.len()),
-        "Members that grant the VIP to this node, itself included; 0 without a quorum.",
-    );
-    families.add(
-        "chinthe_vip_damped_members",
-        &[name],
-        vip.damped.len(),
-        "Members to which this node does not hand the VIP back yet (failback damping).",
+        &[
+            (
+                "chinthe_vip_active",
+                &(vip.state == VipState::Active),
+                "Whether this node holds the VIP.",
+            ),
+            (
+                "chinthe_vip_share",
+                &vip.share_of(node),
+                "This node's part of the VIP's new connections, 0 to 1. Without `active = \"all\"` the holder has 1.",
+            ),
+            (
+                "chinthe_vip_eligible",
+                &(vip.state != VipState::Initialize),
+                "Whether this node holds the VIP or could hold it.",
+            ),
+            (
+                "chinthe_vip_address_present",
+                &vip.address_present,
+                "Whether the kernel has all of the VIP's addresses on this node.",
+            ),
+            (
+                "chinthe_vip_draining",
+                &vip.draining_connections.is_some(),
+                "Whether this node keeps the VIP's addresses, hidden from the network, for connections from before a planned move.",
+            ),
+            (
+                "chinthe_vip_draining_connections",
+                &vip.draining_connections.unwrap_or(0),
+                "Open connections that continue on this node although another one holds the VIP now.",
+            ),
+            (
+                "chinthe_vip_term",
+                &vip.term,
+                "Number of the VIP's latest election that this node knows of.",
+            ),
+            (
+                "chinthe_vip_last_transition_timestamp_seconds",
+                &vip.since,
+                "When the VIP's state on this node last changed, or the daemon started.",
+            ),
+            (
+                "chinthe_vip_grants",
+                &vip.grants
+                    .as_ref()
+                    .map_or(0, |grants| grants.granted_by.len()),
+                "Members that grant the VIP to this node, itself included; 0 without a quorum.",
+            ),
+            (
+                "chinthe_vip_damped_members",
+                &vip.damped.len(),
+                "Members to which this node does not hand the VIP back yet (failback damping).",
+            ),
+        ],
     );
 }
 
@@ -287,12 +312,6 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
     let name = ("service", service.name.as_str());
     let traffic = &service.traffic;
 
-    families.add(
-        "chinthe_service_up",
-        &[name],
-        service.up,
-        "Whether this node can serve it: it listens, and a backend is usable.",
-    );
     let is_served = service.backends.iter().any(|backend| backend.usable);
     for state in ["unknown", "up", "down", "unavailable", "drain", "maint"] {
         let backends = service
@@ -304,22 +323,6 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
             "The service's backends by state, as seen from this node. An operator's drain or maint has precedence. \
              Unavailable ones have another role than a check with `tests_role` asks for, while another one serves.");
     }
-    families.add(
-        "chinthe_service_connections_total",
-        &[name],
-        service.connections_total.unwrap_or(0),
-        "Connections accepted from clients.",
-    );
-    families.add(
-        "chinthe_service_connections_active",
-        &[name],
-        service.connections_active,
-        "Connections of clients that are open.",
-    );
-    families.add("chinthe_service_connections_waiting", &[name], traffic.waiting,
-        "Connections of clients that wait for a usable backend. They are also in `connections_active`.");
-    families.add("chinthe_service_connections_limit", &[name], service.connections_limit.unwrap_or(shared_limit),
-        "Connections of clients that may be open: the service's own limit, else the limit shared by all services.");
     for (reason, connections) in traffic.rejected.named() {
         families.add(
             "chinthe_service_connections_rejected_total",
@@ -336,11 +339,40 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
             "Bytes relayed from clients (in) and to them (out).",
         );
     }
-    families.add(
-        "chinthe_service_connect_retries_total",
+    families.add_all(
         &[name],
-        traffic.retries,
-        "Attempts to connect a client to another backend after the first one failed or was slow.",
+        &[
+            (
+                "chinthe_service_up",
+                &service.up,
+                "Whether this node can serve it: it listens, and a backend is usable.",
+            ),
+            (
+                "chinthe_service_connections_total",
+                &service.connections_total.unwrap_or(0),
+                "Connections accepted from clients.",
+            ),
+            (
+                "chinthe_service_connections_active",
+                &service.connections_active,
+                "Connections of clients that are open.",
+            ),
+            (
+                "chinthe_service_connections_waiting",
+                &traffic.waiting,
+                "Connections of clients that wait for a usable backend. They are also in `connections_active`.",
+            ),
+            (
+                "chinthe_service_connections_limit",
+                &service.connections_limit.unwrap_or(shared_limit),
+                "Connections of clients that may be open: the service's own limit, else the limit shared by all services.",
+            ),
+            (
+                "chinthe_service_connect_retries_total",
+                &traffic.retries,
+                "Attempts to connect a client to another backend after the first one failed or was slow.",
+            ),
+        ],
     );
     families.add_durations(
         "chinthe_service_connect_duration_seconds",
@@ -376,26 +408,6 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     let with = |label, value| [name[0], name[1], (label, value)];
     let traffic = backend.traffic();
 
-    families.add(
-        "chinthe_backend_up",
-        &name,
-        backend.usable,
-        "Whether new connections go to the backend.",
-    );
-    families.add(
-        "chinthe_backend_check_up",
-        &name,
-        backend.health == Verdict::Up,
-        "Whether the backend is up according to this node's own health checks.",
-    );
-    families.add("chinthe_backend_unavailable", &name, backend.has_other_role,
-        "Whether the backend is down only because it has another role than a check with `tests_role` asks for.");
-    families.add(
-        "chinthe_backend_disagreement",
-        &name,
-        backend.is_disputed(),
-        "Whether this node's own verdict differs from that of the majority of the members.",
-    );
     for &state in AdminState::VARIANTS {
         families.add("chinthe_backend_admin_state", &with("state", state.as_str()), state == backend.admin,
             "State that operators have set for the backend: 1 for the current one, 0 for the others.");
@@ -413,24 +425,6 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             "Members by their verdict on the backend, this node included.",
         );
     }
-    families.add(
-        "chinthe_backend_weight",
-        &name,
-        backend.weight,
-        "The backend's share of new connections, relative to the other backends' weights.",
-    );
-    families.add(
-        "chinthe_backend_connections_total",
-        &name,
-        backend.connections_total.unwrap_or(0),
-        "Connections established to the backend.",
-    );
-    families.add(
-        "chinthe_backend_connections_active",
-        &name,
-        backend.connections_active,
-        "Connections open to the backend.",
-    );
     for (reason, attempts) in traffic.connect_failures.named() {
         families.add(
             "chinthe_backend_connect_failures_total",
@@ -447,6 +441,47 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             "Bytes relayed from clients to the backend (in) and back (out).",
         );
     }
+    families.add_all(
+        &name,
+        &[
+            (
+                "chinthe_backend_up",
+                &backend.usable,
+                "Whether new connections go to the backend.",
+            ),
+            (
+                "chinthe_backend_check_up",
+                &(backend.health == Verdict::Up),
+                "Whether the backend is up according to this node's own health checks.",
+            ),
+            (
+                "chinthe_backend_unavailable",
+                &backend.has_other_role,
+                "Whether the backend is down only because it has another role than a check with `tests_role` asks for.",
+            ),
+            (
+                "chinthe_backend_disagreement",
+                &backend.is_disputed(),
+                "Whether this node's own verdict differs from that of the majority of the members.",
+            ),
+            (
+                "chinthe_backend_weight",
+                &backend.weight,
+                "The backend's share of new connections, relative to the other backends' weights.",
+            ),
+            (
+                "chinthe_backend_connections_total",
+                &backend.connections_total.unwrap_or(0),
+                "Connections established to the backend.",
+            ),
+            (
+                "chinthe_backend_connections_active",
+                &backend.connections_active,
+                "Connections open to the backend.",
+            ),
+        ],
+    );
+
     if !service.is_relayed {
         return;
     }
