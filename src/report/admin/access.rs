@@ -10,7 +10,7 @@ use std::path::Path;
 use hyper::header::{self, HeaderValue};
 use hyper::{Request, StatusCode};
 
-use super::http::{Reply, problem};
+use super::http::{Reply, problem, with_header};
 use chinthe_config::Failure;
 
 /// The shortest admin token, in bytes. A shorter one could be guessed over the network.
@@ -125,11 +125,8 @@ pub(super) fn authorize<B>(
 }
 
 fn unauthorized(detail: &str) -> Reply {
-    let mut reply = problem(StatusCode::UNAUTHORIZED, detail);
-    reply
-        .headers_mut()
-        .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-    reply
+    let reply = problem(StatusCode::UNAUTHORIZED, detail);
+    with_header(reply, header::WWW_AUTHENTICATE, "Bearer")
 }
 
 /// Whether the `Origin` of a browser's request is this server. This alone is no authentication,

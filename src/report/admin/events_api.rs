@@ -8,7 +8,7 @@ use hyper::{Request, StatusCode, header};
 
 use super::context::{Client, Context};
 use super::events::EventList;
-use super::http::{Reply, is_media_type, json, parameter, problem, streamed};
+use super::http::{Reply, header_items, is_media_type, json, parameter, problem, streamed};
 
 const EVENT_STREAM: &str = "text/event-stream";
 /// The header in which a reconnecting browser sends the id of the last event that it received.
@@ -20,14 +20,7 @@ const KEEPALIVES: u32 = 3;
 
 /// Whether the request's `Accept` header asks for the event stream instead of the list.
 pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
-    let accepted = request
-        .headers()
-        .get_all(header::ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    accepted
-        .flat_map(|value| value.split(','))
-        .any(|range| is_media_type(range, EVENT_STREAM))
+    header_items(request.headers(), header::ACCEPT).any(|range| is_media_type(range, EVENT_STREAM))
 }
 
 /// Replies with all stored events, or with `after=ID` only the later ones.

@@ -5,7 +5,7 @@ use std::pin::Pin;
 
 use http_body_util::Full;
 use hyper::body::{Body, Bytes};
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -34,9 +34,13 @@ pub(super) fn streamed(
 ) -> Reply {
     let mut reply: Reply = Response::new(Box::pin(body));
     *reply.status_mut() = status;
+    with_header(reply, header::CONTENT_TYPE, content_type)
+}
+
+pub(super) fn with_header(mut reply: Reply, name: HeaderName, value: &'static str) -> Reply {
     reply
         .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+        .insert(name, HeaderValue::from_static(value));
     reply
 }
 
@@ -57,11 +61,8 @@ pub(super) fn problem(status: StatusCode, detail: &str) -> Reply {
 }
 
 /// Closes the connection after this reply. Needed when the request's body was not read to its end.
-pub(super) fn closing(mut reply: Reply) -> Reply {
-    reply
-        .headers_mut()
-        .insert(header::CONNECTION, HeaderValue::from_static("close"));
-    reply
+pub(super) fn closing(reply: Reply) -> Reply {
+    with_header(reply, header::CONNECTION, "close")
 }
 
 /// The detail of a received problem document, without control characters other than line ends.
@@ -83,6 +84,15 @@ pub(super) fn parameter(query: &str, name: &str) -> Option<String> {
     form_urlencoded::parse(query.as_bytes())
         .find(|(found, _)| found == name)
         .map(|(_, value)| value.into())
+}
+
+/// The comma-separated items of all headers with this name.
+pub(super) fn header_items(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = headers
+        .get_all(name)
+        .iter()
+        .filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(','))
 }
 
 /// Encodes text for a query. [`parameter`] decodes it.

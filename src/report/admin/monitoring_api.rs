@@ -7,11 +7,11 @@ use std::io::Write as _;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use hyper::StatusCode;
-use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::header::{self, HeaderMap};
 use serde_json::json;
 
 use super::context::Context;
-use super::http::{Reply, TEXT, json, parameter, problem, reply};
+use super::http::{Reply, TEXT, header_items, json, parameter, problem, reply, with_header};
 use crate::status::{ProblemKind, Summary, VipState};
 use crate::telemetry::MetricsFormat;
 
@@ -134,20 +134,13 @@ pub(super) fn metrics(headers: &HeaderMap, context: &Context) -> Reply {
         .write_all(text.as_bytes())
         .and_then(|()| encoder.finish())
         .expect("a Vec takes all");
-    let mut reply = reply(StatusCode::OK, content_type, body);
-    reply
-        .headers_mut()
-        .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    reply
+    let reply = reply(StatusCode::OK, content_type, body);
+    with_header(reply, header::CONTENT_ENCODING, "gzip")
 }
 
 /// Whether the client names gzip, and doesn't refuse it with `q=0` (RFC 9110, section 12.5.3).
 fn accepts_gzip(headers: &HeaderMap) -> bool {
-    let accepted = headers
-        .get_all(header::ACCEPT_ENCODING)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    accepted.flat_map(|value| value.split(',')).any(|coding| {
+    header_items(headers, header::ACCEPT_ENCODING).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, "q=1"));
         let quality = weight
             .split_once('=')
@@ -161,13 +154,9 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 /// A client that accepts everything (`*/*`) gets plain text, which all versions of all collectors
 /// can read.
 fn wants_open_metrics(headers: &HeaderMap) -> bool {
-    let accepted = headers
-        .get_all(header::ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
     let mut open_metrics = 0.0_f32;
     let mut text = 0.0_f32;
-    for range in accepted.flat_map(|value| value.split(',')) {
+    for range in header_items(headers, header::ACCEPT) {
         let mut parts = range.split(';').map(str::trim);
         let media_type = parts.next().unwrap_or_default();
         let mut quality = 1.0_f32;
@@ -199,6 +188,8 @@ fn wants_open_metrics(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use hyper::header::HeaderValue;
+
     use super::*;
 
     fn wants(accept: &str) -> bool {

@@ -10,16 +10,15 @@ mod tables;
 
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use hyper::body::Bytes;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::{StatusCode, header};
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 use serde_json::Value;
 
 use super::context::Context;
 use super::events::Event;
-use super::http::{Reply, reply};
+use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
 use crate::status::{MemberState, ProblemText, Serving, Status};
 use crate::telemetry::VOCABULARY;
@@ -35,14 +34,9 @@ const EVENTS: usize = 40;
 const PROBLEMS: usize = 5;
 
 /// The browser may load files from this server only, and may not show the page in a frame.
-const SECURITY_HEADERS: [(&str, &str); 2] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
-    ),
-    ("referrer-policy", "no-referrer"),
-];
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'";
 
 pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     let mut events = context.events.after(0);
@@ -77,14 +71,9 @@ pub(super) fn file(path: &str) -> Option<Reply> {
 }
 
 fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
-    let mut reply = reply(StatusCode::OK, content_type, body);
-    for (name, value) in SECURITY_HEADERS {
-        reply.headers_mut().insert(
-            HeaderName::from_static(name),
-            HeaderValue::from_static(value),
-        );
-    }
-    reply
+    let reply = reply(StatusCode::OK, content_type, body);
+    let reply = with_header(reply, header::CONTENT_SECURITY_POLICY, CONTENT_POLICY);
+    with_header(reply, header::REFERRER_POLICY, "no-referrer")
 }
 
 struct Page<'a> {

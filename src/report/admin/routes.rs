@@ -1,15 +1,14 @@
 //! Which endpoint answers which path and method.
 
 use hyper::body::{Body, Incoming};
-use hyper::header::{self, HeaderValue};
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, header};
 use tracing::Instrument;
 use tracing::field::Empty;
 
 use super::access::{Transport, authorize};
 use super::context::{Client, Context};
 use super::daemon::ReloadScope;
-use super::http::{Reply, closing, json, parameter, problem};
+use super::http::{Reply, closing, json, parameter, problem, with_header};
 use super::{events_api, monitoring_api, operator_api, page};
 use chinthe_config::Access;
 
@@ -77,18 +76,13 @@ pub(super) async fn answer(
         // compares the name with the certificate.
         Transport::Tcp(_) | Transport::Tls(_) | Transport::Socket(_) => None,
     };
-    let mut reply = match refusal {
+    let reply = match refusal {
         Some(refusal) => refusal,
         None => answer_path(path, request, client, context).await,
     };
     context.requests.count(path, reply.status());
-    let headers = reply.headers_mut();
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    reply
+    let reply = with_header(reply, header::CACHE_CONTROL, "no-store");
+    with_header(reply, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
 }
 
 async fn answer_path(
@@ -198,12 +192,9 @@ fn not_found() -> Reply {
 }
 
 fn method_not_allowed(allowed: &'static str) -> Reply {
-    let mut reply = problem(
+    let reply = problem(
         StatusCode::METHOD_NOT_ALLOWED,
         &format!("this path allows only {allowed}"),
     );
-    reply
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static(allowed));
-    reply
+    with_header(reply, header::ALLOW, allowed)
 }
