@@ -231,10 +231,9 @@ pub fn reload(
     let query = match scope {
         ReloadScope::Node => String::new(),
         ReloadScope::Cluster { without } if without.is_empty() => "?cluster".into(),
-        ReloadScope::Cluster { without } => format!(
-            "?cluster&without={}",
-            super::http::encode(&without.join(","))
-        ),
+        ReloadScope::Cluster { without } => {
+            format!("?cluster&without={}", encode(&without.join(",")))
+        }
     };
     request_change(
         RELOAD_TIMEOUT,
@@ -343,17 +342,9 @@ fn no_answer(target: &Target) -> ClientError {
 
 /// Runs a future in a runtime of its own.
 fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build();
     let hint = "this host may have no free file descriptors or memory";
-    let runtime =
-        runtime.map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?;
-    let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
-    // Unlike a drop of the runtime, this doesn't wait for a DNS lookup that is still running.
-    runtime.shutdown_background();
-    result
+    crate::block_on(work)
+        .map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?
 }
 
 fn get(target: &Target, path: &str) -> Result<String, ClientError> {
@@ -405,26 +396,16 @@ async fn send(
                 ),
             )
         }
-        Target::Tcp(host, port) => (
-            host,
-            Box::new(
-                TcpStream::connect((host.as_str(), *port))
-                    .await
-                    .map_err(unreachable)?,
-            ),
-        ),
-        Target::Tls(host, port, ca_file) => {
+        Target::Tcp(host, port) | Target::Tls(host, port, _) => {
             let stream = TcpStream::connect((host.as_str(), *port))
                 .await
                 .map_err(unreachable)?;
-            (
-                host,
-                Box::new(
-                    tls::connect(stream, host, ca_file)
-                        .await
-                        .map_err(unreachable)?,
-                ),
-            )
+            if let Target::Tls(.., ca_file) = target {
+                let stream = tls::connect(stream, host, ca_file).await;
+                (host, Box::new(stream.map_err(unreachable)?))
+            } else {
+                (host, Box::new(stream))
+            }
         }
     };
     let request = request

@@ -59,14 +59,7 @@ impl HttpClient for BlockingClient {
 /// Sends one request to the collector, and blocks until the response. Each request has its own
 /// connection, because traces are rare.
 fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build()?;
-    let result = runtime.block_on(async { timeout(TIMEOUT, exchange(request)).await });
-    // Unlike a drop of the runtime, this doesn't wait for a DNS lookup that is still running.
-    runtime.shutdown_background();
-    result?
+    crate::block_on(async { timeout(TIMEOUT, exchange(request)).await })??
 }
 
 async fn exchange(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
