@@ -43,7 +43,7 @@ impl Problem {
     /// The message is worded for the first of the `nodes`, so that it is the same on every node.
     pub fn describe_shared(&self, nodes: Vec<String>, asked: &str) -> ProblemText {
         let remark = |prefix, nodes: &[String]| {
-            let names = list(prefix, nodes.iter().map(|node| format!("`{node}`")), ", ");
+            let names = names(prefix, nodes);
             if names.is_empty() {
                 names
             } else {
@@ -113,11 +113,7 @@ impl Problem {
                 of_cluster(vip, format!("no node holds `{vip}`{reasons}"), hint)
             }
             Self::VipConflict { vip, holders } => {
-                let holders = list(
-                    ": ",
-                    holders.iter().map(|holder| format!("`{holder}`")),
-                    ", ",
-                );
+                let holders = names(": ", holders);
                 let hint = "make sure that the nodes reach each other on 7780/udp";
                 of_cluster(vip, format!("several nodes hold `{vip}`{holders}"), hint)
             }
@@ -861,6 +857,15 @@ pub fn list(
     separator: &str,
 ) -> String {
     Excerpt::from_iter(entries).text(prefix, separator, ToString::to_string)
+}
+
+/// Joins names as [`list`] does, each in backquotes.
+pub(super) fn names<'a>(prefix: &str, names: impl IntoIterator<Item = &'a String>) -> String {
+    list(
+        prefix,
+        names.into_iter().map(|name| format!("`{name}`")),
+        ", ",
+    )
 }
 
 impl<T> Excerpt<T> {

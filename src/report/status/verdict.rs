@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::problem_text::names;
 use super::{ProblemKind, Status, list};
 
 /// How well the cluster serves, as the first line of the status shows it.
@@ -85,11 +86,11 @@ impl Status {
         let mut services = BTreeMap::<_, Vec<_>>::new();
         for service in &self.services {
             if let Some(outage) = service.outage {
-                services.entry(outage).or_default().push(&*service.name);
+                services.entry(outage).or_default().push(&service.name);
             }
         }
         let vacant = self.vips.iter().filter(|vip| vip.holder.is_none());
-        let vacant = names("", vacant.map(|vip| &*vip.name));
+        let vacant = names("", vacant.map(|vip| &vip.name));
         let mut sentences = Vec::new();
         if !vacant.is_empty() {
             // The sentence says "knows no holder", not "has no holder", because this node may be
@@ -113,7 +114,7 @@ impl Status {
         let mut held = BTreeMap::<_, Vec<_>>::new();
         for vip in &self.vips {
             if let Some(holder) = &vip.holder {
-                held.entry(holder).or_default().push(&*vip.name);
+                held.entry(holder).or_default().push(&vip.name);
             }
         }
         if held.is_empty() {
@@ -124,14 +125,6 @@ impl Status {
             .map(|(holder, vips)| format!("`{holder}` holds {}", names("", vips)));
         list("", clauses, "; ") + "."
     }
-}
-
-fn names<'a>(prefix: &str, names: impl IntoIterator<Item = &'a str>) -> String {
-    list(
-        prefix,
-        names.into_iter().map(|name| format!("`{name}`")),
-        ", ",
-    )
 }
 
 #[cfg(test)]
