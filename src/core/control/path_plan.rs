@@ -330,7 +330,7 @@ impl Planner<'_> {
             .responsive(now)
             .map(|(_, member)| &member.advertisement().abilities)
             .chain([self.abilities]);
-        let is_needed = has_state(next, VipState::Backup)
+        let is_needed = next.advertisement().has_vip_in(VipState::Backup)
             || self.vips.iter().any(|vip| vip.settings().is_all_active)
             || all.any(Abilities::has_closed_port);
         let interval = if is_needed {
@@ -359,7 +359,8 @@ impl Planner<'_> {
             .iter()
             .find(|vip| vip.state() != VipState::Initialize)?;
         let eligible = members.responsive(now).filter(|(_, member)| {
-            has_state(member, VipState::Backup) || has_state(member, VipState::Active)
+            member.advertisement().has_vip_in(VipState::Backup)
+                || member.advertisement().has_vip_in(VipState::Active)
         });
         eligible
             .min_by_key(|(id, _)| id.0.wrapping_sub(me.0))
@@ -396,14 +397,6 @@ impl Planner<'_> {
         }
         checks
     }
-}
-
-fn has_state(member: &Member, state: VipState) -> bool {
-    member
-        .advertisement()
-        .vips
-        .iter()
-        .any(|vip| vip.state == state)
 }
 
 /// Whether this node's packets to the VIP leave the machine: its kernel has the addresses neither

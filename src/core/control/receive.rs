@@ -67,10 +67,7 @@ impl Core {
         arrived_at: Time,
         now: Time,
     ) {
-        let holds = advertisement
-            .vips
-            .iter()
-            .any(|vip| vip.state == VipState::Active);
+        let holds = advertisement.has_vip_in(VipState::Active);
         let known = self.node.members.get(from);
         let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
         let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));

@@ -100,6 +100,13 @@ pub struct Advertisement {
     pub can_vote: bool,
 }
 
+impl Advertisement {
+    /// Whether any VIP is in this state on the sender.
+    pub(crate) fn has_vip_in(&self, state: VipState) -> bool {
+        self.vips.iter().any(|vip| vip.state == state)
+    }
+}
+
 /// Measured facts about how well a node can serve clients. The policy compares them between nodes,
 /// and prefers a node that can do something that another one can't.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -79,11 +79,7 @@ impl TransferWait {
             return false;
         };
         members.alive_or_suspect(now).any(|(_, member)| {
-            let is_holder = member
-                .advertisement()
-                .vips
-                .iter()
-                .any(|vip| vip.state == VipState::Active);
+            let is_holder = member.advertisement().has_vip_in(VipState::Active);
             is_holder && self.is_waiting_for(member, &transfers.received)
         })
     }
