@@ -300,6 +300,13 @@ impl Effects {
         self.outputs.push_back(output);
     }
 
+    /// Orders a health check of these backends at once.
+    pub(crate) fn check_backends(&mut self, backends: impl IntoIterator<Item = BackendId>) {
+        for backend in backends {
+            self.push(Output::CheckBackend { backend });
+        }
+    }
+
     /// Marks a change that the status has to show, and that is advertised to the other nodes at
     /// once.
     pub(crate) fn publish_change(&mut self) {

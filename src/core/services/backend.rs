@@ -144,10 +144,7 @@ impl Backend {
         }
         let slow_start = self.settings.slow_start;
         self.change(me, |backend| {
-            for endpoint in backend
-                .all_endpoints()
-                .filter(|endpoint| endpoint.address() == address)
-            {
+            for endpoint in backend.endpoints_at(address) {
                 endpoint.record_check(failure, slow_start, now);
             }
         })
@@ -176,10 +173,7 @@ impl Backend {
         me: MemberId,
     ) -> Option<VerdictChange> {
         self.change(me, |backend| {
-            for endpoint in backend
-                .all_endpoints()
-                .filter(|endpoint| endpoint.address() == Some(address))
-            {
+            for endpoint in backend.endpoints_at(Some(address)) {
                 endpoint.advice = advice;
             }
         })
@@ -191,9 +185,7 @@ impl Backend {
         address: SocketAddr,
         failure: Option<&CheckFailure>,
     ) {
-        let endpoints = self
-            .all_endpoints()
-            .filter(|endpoint| endpoint.address() == Some(address));
+        let endpoints = self.endpoints_at(Some(address));
         endpoints.for_each(|endpoint| endpoint.record_failure(failure));
     }
 
@@ -239,9 +231,7 @@ impl Backend {
         if self.admin == AdminState::Maint {
             return false;
         }
-        let failed = self
-            .all_endpoints()
-            .filter(|endpoint| endpoint.address() == Some(address));
+        let failed = self.endpoints_at(Some(address));
         failed
             .map(Endpoint::eject)
             .filter(|has_changed| *has_changed)
@@ -323,6 +313,11 @@ impl Backend {
 
     fn all_endpoints(&mut self) -> impl Iterator<Item = &mut Endpoint> {
         self.endpoints.iter_mut().chain(&mut self.next_endpoints)
+    }
+
+    fn endpoints_at(&mut self, address: Option<SocketAddr>) -> impl Iterator<Item = &mut Endpoint> {
+        self.all_endpoints()
+            .filter(move |endpoint| endpoint.address() == address)
     }
 
     /// The id.

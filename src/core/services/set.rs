@@ -202,11 +202,7 @@ impl Services {
                 );
                 lost.awaited_checks.clone_from(&checked);
             }
-            effects.outputs.extend(
-                checked
-                    .into_iter()
-                    .map(|backend| Output::CheckBackend { backend }),
-            );
+            effects.check_backends(checked);
         }
     }
 
@@ -224,11 +220,7 @@ impl Services {
         };
         let differing = service.record_views(member, verdicts);
         effects.revision += 1;
-        effects.outputs.extend(
-            differing
-                .into_iter()
-                .map(|backend| Output::CheckBackend { backend }),
-        );
+        effects.check_backends(differing);
     }
 
     /// Records the result of a `[[check]]`, with the number in its file if it reads one.
@@ -290,11 +282,7 @@ impl Services {
             .iter()
             .filter(|service| is_selected(service.id()))
             .flat_map(Service::backends);
-        effects
-            .outputs
-            .extend(backends.map(|backend| Output::CheckBackend {
-                backend: backend.id(),
-            }));
+        effects.check_backends(backends.map(Backend::id));
     }
 
     /// Checks every backend at once. This node isn't ready before all results are there.
