@@ -248,8 +248,8 @@ fn interval_to_advertise(node: &NodeState, vips: &[VipInstance], now: Time) -> D
     let factor = u32::try_from(others.div_ceil(node.settings.small_cluster_peers.max(1)))
         .unwrap_or(u32::MAX);
     let longer = interval * factor.clamp(1, LONGEST_INTERVAL);
-    // Where a majority votes, a node claims a VIP only if recent advertisements show that a
-    // majority receives it (R15).
+    // With a majority, a node claims a VIP only if recent advertisements show that a majority
+    // receives it (R15 of `PROTOCOL.md`). So the interval must stay well below the grant time.
     if node.quorum.is_some() {
         longer.min(node.timing.grant() / 5).max(interval)
     } else {

@@ -128,8 +128,8 @@ impl Core {
         self.has_news = true;
     }
 
-    /// Keeps the votes for the addresses that have left their VIPs, until a new guard has removed
-    /// them (R23).
+    /// Keeps the votes for the addresses that a reload has taken from their VIPs, until a new guard
+    /// has removed them (R23 of `PROTOCOL.md`).
     fn retire_votes(&mut self) {
         let of_vips = self.vips.iter().flat_map(|vip| {
             let addresses = vip.settings().addresses.iter();

@@ -500,7 +500,7 @@ impl Election {
         }
     }
 
-    /// Records that another machine has probed the address, and so is about to take it. Returns
+    /// Records that another machine has probed the address, which it is about to take. Returns
     /// whether this node lets that machine go first (R17 of `PROTOCOL.md`).
     pub(crate) fn address_probed_by(&mut self, mac: Mac, situation: &Situation<'_>) -> bool {
         let Claiming(vacancy, _) = &mut self.state else {

@@ -118,8 +118,8 @@ impl Situation<'_> {
         self.own.wants_vip && self.quorum.is_none_or(has_majority)
     }
 
-    /// Until when this node leaves the VIP to a living successor that has not acknowledged its
-    /// resignation (R2).
+    /// Until when this node, after its resignation, leaves the VIP to a living successor that has
+    /// not acknowledged it (R2 of `PROTOCOL.md`).
     ///
     /// A holder whose packets are lost hands the VIP over, and its resignation is lost, too. The
     /// successor then has to notice the silence. An old holder that took the VIP back before that

@@ -312,12 +312,14 @@ impl Guard {
                 }
             }
             Event::MoveRulesRefused => {
-                // Without the rules this node would answer ARP requests for a draining VIP.
+                // End all draining. Without the firewall rules, this node would answer ARP requests
+                // for a VIP that it doesn't hold.
                 let draining = self.all(|vip| vip.is_draining);
                 for vip in &draining {
                     self.report(*vip, VipReport::NotDraining);
                 }
-                // A reset can leave only while the kernel has the addresses.
+                // Reset the connections first: a reset can be sent only while the kernel has the
+                // addresses.
                 self.act_for(draining.clone(), Action::ResetConnections);
                 self.then([Step::EndDraining(draining)]);
             }

@@ -17,7 +17,7 @@ const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// some may be lost.
 const PING_VALIDITY: Duration = Duration::from_millis(500);
 
-/// How long the guard remembers that another machine has probed a VIP, and so is about to take it.
+/// How long the guard remembers that another machine has probed a VIP, which it is about to take.
 const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
 /// How many machines that probe a VIP the guard remembers. It keeps the lowest MAC addresses,
 /// because those go first (R17 of `PROTOCOL.md`).

@@ -272,8 +272,8 @@ impl Members {
         if advertised.term > term {
             return false;
         }
-        // A member that resigns may be stopping or dead, so it is no candidate. It may still have
-        // clients, so it is in the ring. Its next advertisement corrects both.
+        // Count the member as no candidate, because it may be stopping or dead. Count it as part
+        // of the ring, because it may still have clients. Its next advertisement corrects both.
         advertised.state = VipState::Initialize;
         advertised.in_ring = true;
         let last = member.resigned.entry(vip).or_default();
@@ -640,7 +640,7 @@ impl Member {
             .map(|at| &vips[at])
     }
 
-    /// Whether the member has been silent for so long that another node may have taken over its
+    /// Whether the member has been silent long enough that another node may have taken over its
     /// VIPs. Call this before its new advertisement is stored.
     pub fn is_returning(&self, now: Time) -> bool {
         now.since(self.last_seen_at) >= self.advertisement.interval * RETURNING_INTERVALS

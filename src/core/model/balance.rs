@@ -65,8 +65,8 @@ impl Balance {
 /// `service.send_proxy`: the version of the PROXY protocol
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProxyHeader {
-    /// A line of text.
+    /// Version 1, a line of text.
     V1,
-    /// A binary header.
+    /// Version 2, a binary header.
     V2,
 }

@@ -26,7 +26,7 @@ pub struct Incarnation(pub [u8; 16]);
 )]
 pub struct Mac(pub [u8; 6]);
 
-/// In the usual notation, such as `02:00:00:00:00:01`.
+/// Writes the usual notation, such as `02:00:00:00:00:01`.
 impl fmt::Display for Mac {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.map(|byte| format!("{byte:02x}")).join(":"))
@@ -148,7 +148,7 @@ pub struct VipAdvertisement {
     /// `PROTOCOL.md`).
     pub claims: bool,
     /// The node would claim the VIP, but another machine answers its probes. Nodes of lower rank
-    /// wait (R4).
+    /// wait meanwhile (R4 of `PROTOCOL.md`).
     pub address_answered: bool,
     /// The number of the hold, which increases with every new holder. A node that acquires the VIP
     /// takes the highest term that it has seen, plus one.

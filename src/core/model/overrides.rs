@@ -99,13 +99,13 @@ impl OverrideValue {
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum AdminState {
-    /// In use while it is healthy.
+    /// The normal state: the backend or node is in use while it is healthy.
     #[default]
     Ready,
     /// A backend gets no new connections, a node holds no VIP. Open connections and health checks
     /// continue.
     Drain,
-    /// As `Drain`, but without health checks.
+    /// Maintenance: the same as `Drain`, but a backend's health checks stop.
     Maint,
 }
 

@@ -135,7 +135,7 @@ pub struct BackendSettings {
 /// Where a backend is, as configured.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackendAddress {
-    /// One address.
+    /// A fixed IP address and port.
     Fixed(SocketAddr),
     /// A DNS name. [`Input::Resolved`](crate::Input::Resolved) delivers its addresses.
     Name(String),

@@ -17,7 +17,7 @@ pub struct Transition {
     pub from: VipState,
     /// The state after.
     pub to: VipState,
-    /// The reason.
+    /// Why the state has changed.
     pub cause: Cause,
     /// When the core decided on the transition.
     pub at: Time,

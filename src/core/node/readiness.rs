@@ -131,8 +131,8 @@ impl Readiness {
     /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
     /// round of health checks.
     pub(crate) fn update(&mut self, facts: &Facts, now: Time) -> bool {
-        // Without configured peers, any peer settles the membership, unless all that have been seen
-        // are already gone.
+        // The node stops waiting for peers when it has seen all configured ones. If none is
+        // configured, any peer is enough, unless all that it has seen are already gone.
         let all_seen = facts.peers_seen >= self.expected_peers.max(1);
         let only_gone = self.expected_peers == 0 && facts.peers_gone;
         self.settled |= now >= self.settles_at || (all_seen && !only_gone);

@@ -147,7 +147,8 @@ pub struct Host {
     /// For each address of a VIP with a ring: the own address from which this node can check it,
     /// and whether this node has a default route for it.
     pub sources: BTreeMap<IpAddr, (IpAddr, bool)>,
-    /// See [`Abilities::default_routes`](crate::Abilities::default_routes).
+    /// For how many IP versions this machine has a default route; see
+    /// [`Abilities::default_routes`](crate::Abilities::default_routes).
     pub default_routes: u8,
     /// The conntrack table is full, so this node's own kernel drops the checks.
     pub is_table_full: bool,

@@ -227,7 +227,8 @@ impl Backend {
     /// Ejects an endpoint after a client's connection to it has failed: other backends are
     /// preferred until its next successful health check. Returns `false` if that changes nothing.
     pub fn eject(&mut self, address: SocketAddr) -> bool {
-        // In maintenance there are no health checks, so the endpoint would stay ejected.
+        // Don't eject a backend in maintenance. It has no health checks that could end the
+        // ejection.
         if self.admin == AdminState::Maint {
             return false;
         }

@@ -90,8 +90,8 @@ impl Addition {
                 election.hold_ended(Cause::GuardLost, &situation);
             }
             VipReport::Refused => {
-                // Stay ineligible until the state of the interface is reported again, as a new
-                // guard does.
+                // Stay ineligible until the state of the interface is reported again. The next
+                // guard does that at its start, so the attempt is repeated then.
                 self.obstacle = Some(Cause::AddressRefused);
                 election.hold_ended(Cause::AddressRefused, &situation);
             }

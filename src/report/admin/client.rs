@@ -54,7 +54,7 @@ const SEE_LOG: &str = "see the log of that node";
 pub enum Target {
     /// A Unix socket on this host.
     Socket(PathBuf),
-    /// Host and port.
+    /// Host and port of a server without TLS.
     Tcp(String, u16),
     /// Host and port of a server with TLS, and the file with the trusted certificate authorities.
     Tls(String, u16, PathBuf),

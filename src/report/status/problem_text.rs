@@ -26,7 +26,7 @@ pub struct ProblemText {
     pub subject: String,
     /// What is wrong, where and why. Names are in backquotes.
     pub message: String,
-    /// What to do.
+    /// What the operator can do about the problem.
     pub hint: String,
     /// The names of the nodes that report the problem.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

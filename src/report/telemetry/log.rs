@@ -66,7 +66,7 @@ fn unknown_format(name: &str) -> Failure {
 /// The log of this process. Dropping it writes the waiting lines, for about a second at most.
 #[must_use = "the log ends when it is dropped"]
 pub struct Log {
-    /// Writes to the log directly, whatever the levels in `CHINTHE_LOG` are.
+    /// Writes to the log directly, regardless of the levels in `CHINTHE_LOG`.
     pub lines: LineWriter,
     /// Counters of dropped lines and events.
     pub dropped: Dropped,
@@ -306,7 +306,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-/// Whether a callsite is enabled whatever the log's filter says. The event stream needs all events,
+/// Whether a callsite is enabled regardless of the log's filter. The event stream needs all events,
 /// and the trace collector needs this program's spans.
 fn is_always_enabled(metadata: &Metadata<'_>) -> bool {
     metadata.target() == EVENTS || (metadata.is_span() && is_own(metadata))
