@@ -19,7 +19,7 @@ pub struct Backend {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub endpoints: Vec<Endpoint>,
     /// Why the DNS lookup of the backend's name fails. The last known addresses stay in use.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub lookup_failure: Option<String>,
     /// The verdict of this node's own health checks, which decides where this node sends
     /// connections.
@@ -27,10 +27,10 @@ pub struct Backend {
     /// Why this node's latest health check failed, while the backend is down: `refused`, `timeout`,
     /// `HTTP status 503`, … If it is up: why it gets no new connections, although no operator has
     /// drained it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Since when this daemon has seen the backend down; absent while it is not down.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub down_since: Option<Timestamp>,
     /// Whether the backend is down only because it has another role than its check asks for, such
     /// as a database replica. See `tests_role`.
@@ -48,7 +48,7 @@ pub struct Backend {
     pub connections_active: u64,
     /// The connections from this node to the backend since this node's start; absent while the
     /// proxy has no counters for it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// The open connections from the other nodes to the backend. This number is about two seconds
     /// old.
@@ -62,7 +62,7 @@ pub struct Backend {
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
     /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub traffic: Option<BackendCounters>,
 }
 
@@ -74,7 +74,7 @@ pub struct Endpoint {
     /// The verdict of this node's health checks.
     pub health: Verdict,
     /// Why the latest health check failed, while the address is down.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The address's part of the backend's new connections.
     pub percent: u8,

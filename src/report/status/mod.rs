@@ -50,7 +50,7 @@ pub struct Status {
     pub quorum: String,
     /// The numbers of voters that are expected, needed and present; absent without `quorum =
     /// "majority"`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub majority: Option<Majority>,
     /// All known members, this node included, by name.
     pub members: Vec<Member>,
@@ -71,7 +71,7 @@ pub struct Status {
     /// built from.
     pub age_ms: u64,
     /// What the kernel forwards; absent without a service with `forward = "kernel"`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub forwarding: Option<Forwarding>,
     /// What this node needs to be ready, each with whether it is met.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -144,7 +144,7 @@ pub struct Override {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Forwarding {
     /// Why this node's kernel does not forward.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
     /// The replicas on this node: open connections of other nodes that it would continue after a
     /// failover.
@@ -187,14 +187,14 @@ pub struct Member {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub witness: bool,
     /// The state that operators have set.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub admin: Option<AdminState>,
     /// The ids of the secrets that the member accepts; empty while unknown. It encrypts its own
     /// messages with the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secret_ids: Vec<u32>,
     /// When this node last received a message from the member; `None` for this node itself.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub last_seen: Option<Timestamp>,
 }
 
@@ -216,7 +216,7 @@ pub struct Check {
     /// Whether the check succeeds.
     pub health: Verdict,
     /// Why the check fails, such as `exit status 1`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
 
@@ -230,7 +230,7 @@ pub struct Vip {
     /// The VIP's interface on this node.
     pub interface: String,
     /// The first VIP of this VIP's group, whose holder it follows; absent without a group.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
     /// The VIP's state on this node.
     pub state: VipState,
@@ -247,21 +247,21 @@ pub struct Vip {
     /// Whether the kernel blocks the VIP when the daemon hangs.
     pub fence: Fence,
     /// Why the fence, which blocks the VIP when the daemon hangs, is off.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub fence_missing: Option<String>,
     /// Grants of the VIP; absent without `quorum = "majority"`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub grants: Option<Grants>,
     /// Members to which this node does not hand the VIP back yet (failback damping), with the
     /// seconds left.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub damped: BTreeMap<String, u64>,
     /// The trace of the latest failover; absent until the holder has published it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
     /// Open connections that continue on this node although another one holds the VIP; absent if it
     /// isn't draining here.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub draining_connections: Option<u64>,
     /// With `active = "all"`: the nodes that get new connections, by name, each with its share in
     /// percent.
@@ -357,10 +357,10 @@ pub struct Candidate {
     pub in_ring: bool,
     /// The candidate's connections that are still open from before a move; absent until they are
     /// counted.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub draining_connections: Option<u32>,
     /// Why the candidate has its role and its priority, for `chinthe explain`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub explanation: Option<Explanation>,
 }
 
@@ -417,7 +417,7 @@ pub struct Service {
     pub connections_active: u64,
     /// Clients' connections that this node has accepted since its start; absent while the proxy has
     /// no counters for it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub connections_total: Option<u64>,
     /// Clients' connections that are open on the other nodes. This number is about two seconds old.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -434,7 +434,7 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "is_default")]
     pub listen: Vec<Ports>,
     /// Why the service's clients are not served, as far as the problems of all nodes show that.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub outage: Option<Outage>,
     /// Whether this node reports the problem `service_silent`: no backend replies to the service's
     /// clients.
@@ -448,7 +448,7 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_relayed: bool,
     /// How many connections the service may have open on a node, if it has a limit of its own.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(skip_serializing_if = "is_default")]
     pub connections_limit: Option<u64>,
     /// The service's traffic through this node.
     #[serde(default, skip_serializing_if = "is_default")]
