@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::guard::{Reset, VipOrder, VipReport};
 use crate::model::{
-    Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, Incarnation,
-    LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation, ResolvedAddress,
-    ServiceId, Time, Transition, Verdict, VerdictChange, VipId,
+    Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, ConnectionList,
+    Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation,
+    ResolvedAddress, ServiceId, Time, Transition, Verdict, VerdictChange, VipId,
 };
 use crate::paths;
 
@@ -102,6 +102,8 @@ pub enum Input {
     Listening { service: ServiceId, listening: bool },
     /// The result of [`Output::CountConnections`].
     ConnectionsCounted { vip: VipId, connections: u64 },
+    /// The guard has listed some of this node's connections, for the other members.
+    ConnectionsListed(ConnectionList),
     /// The kernel refuses what a VIP needs to drain, so its open connections have ended.
     NotDraining { vip: VipId },
     /// Whether the kernel refuses the rules that pass packets to other nodes.
@@ -196,6 +198,7 @@ impl Input {
                 | Self::AddressAnswered { .. }
                 | Self::Addition { .. }
                 | Self::ConnectionsCounted { .. }
+                | Self::ConnectionsListed(_)
                 | Self::Received { .. }
                 | Self::HealthChecked { .. }
                 | Self::HealthRepeated { .. }
@@ -246,6 +249,8 @@ pub enum Output {
         vip: VipId,
         service: Option<ServiceId>,
     },
+    /// Let the guard send a SYN-ACK to these clients of a dead node, so that they get a reset.
+    ResetClients(ConnectionList),
     /// Run exactly these path checks from now on. A running check whose number is in the map
     /// continues undisturbed.
     CheckPaths(BTreeMap<u64, paths::Check>),

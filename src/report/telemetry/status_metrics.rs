@@ -263,6 +263,11 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
                 "This node's part of the VIP's new connections, 0 to 1. Without `active = \"all\"` the holder has 1.",
             ),
             (
+                "chinthe_vip_local_connections",
+                &vip.local_connections.get(node).copied().unwrap_or(0),
+                "This node's open connections at the VIP's `local_ports`, counted every four seconds.",
+            ),
+            (
                 "chinthe_vip_eligible",
                 &(vip.state != VipState::Initialize),
                 "Whether this node holds the VIP or could hold it.",
