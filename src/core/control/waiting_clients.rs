@@ -18,13 +18,14 @@ use std::time::Duration;
 use crate::members::{MemberState, Members};
 use crate::model::{ConnectionList, Incarnation, MemberId, Time, VipId};
 
-/// The lists of this many intervals are kept, so that one lost datagram loses no client.
+/// A member's lists of connections are kept for this many of the intervals at which it sends them,
+/// so that one lost datagram loses no client.
 const KEPT_INTERVALS: u32 = 2;
 
-/// How often each list is used, in case a packet is lost.
+/// How many SYN-ACKs each listed client gets, in case a packet is lost.
 const ATTEMPTS: u8 = 3;
 
-/// The time between two attempts. Linux replies to at most one such segment in 500 ms.
+/// The time between two SYN-ACKs to a client. Linux replies to at most one in 500 ms.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The segments are sent in bursts of this size, with this pause: 10,000 in a second.

@@ -15,34 +15,35 @@ pub struct GuardVip {
     pub id: VipId,
     /// All addresses of the VIP. They are added and removed together.
     pub addresses: Vec<IpAddr>,
-    /// Those of the addresses whose subnet is configured, with the prefix length. The holder needs
-    /// a route there.
+    /// The VIP's addresses that are configured with a subnet, each with the prefix length. The
+    /// holder needs a route to that subnet.
     pub subnets: Vec<(IpAddr, u8)>,
-    /// The addresses are this node's own.
+    /// This node is the address owner (priority 255): the addresses are its own.
     pub is_owner: bool,
     /// The name of the interface that gets the addresses.
     pub interface: String,
-    /// A routing daemon announces the addresses of that interface, which is the tunnel between the
-    /// nodes.
+    /// `announce = "route"`: a routing daemon announces the addresses on the interface, which is
+    /// then the tunnel between the nodes.
     pub is_routed: bool,
     /// All candidates serve clients: `active = "all"`.
     pub is_all_active: bool,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: BTreeSet<u16>,
-    /// What this guard continues after a lost one. It removes all other addresses at its start.
+    /// The state that this guard takes over from the previous one. It removes all other addresses
+    /// at its start.
     pub inherited: Inherited,
 }
 
-/// What one guard takes over from another.
+/// The state of a VIP that a new guard takes over from the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inherited {
     /// The hold, if this node has one.
     pub hold: Option<InheritedHold>,
     /// The kernel has the addresses without a hold.
     pub is_draining: bool,
-    /// See [`VipOrder::SetRing`].
+    /// This node's place in the VIP's ring; see [`VipOrder::SetRing`].
     pub ring: Ring,
-    /// See [`VipOrder::Route`].
+    /// Until when the route to a draining VIP is announced; see [`VipOrder::Route`].
     pub routed_until: Option<Time>,
 }
 
@@ -51,8 +52,8 @@ pub struct Inherited {
 pub struct InheritedHold {
     /// The deadline of the hold.
     pub until: Time,
-    /// When the fence of the guard before closes. The deadline is later if it includes the time for
-    /// a guard's start.
+    /// When the fence that the previous guard has opened closes. `until` can be later, because it
+    /// includes time for the new guard's start.
     pub fence_closes_at: Time,
     /// The term of the election that the hold belongs to.
     pub term: u32,
@@ -66,7 +67,8 @@ pub enum VipOrder {
     Hold {
         until: Time,
         term: u32,
-        /// Keep the fence open until the end of the renewed hold, because no beacon does.
+        /// The guard also keeps the fence open until the end of the renewed hold, because the
+        /// daemon can't send the beacon that normally does.
         opens_fence: bool,
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
@@ -88,18 +90,19 @@ pub enum VipOrder {
 /// proxy's connections itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reset {
-    /// Those of clients on this node whose server is on another node. They would hang: the kernel
-    /// drops packets from the network whose source is one of its own addresses.
+    /// Reset the *stranded* clients: programs on this node that are connected to the VIP on another
+    /// node. Now that this node has the address they would hang, because the kernel drops packets
+    /// from the network whose source is one of its own addresses.
     pub stranded: bool,
-    /// Those of local programs at [`GuardVip::local_ports`], and those that the proxy has closed or
-    /// not accepted yet.
+    /// Reset the connections of local programs at [`GuardVip::local_ports`], and those that the
+    /// proxy has closed or not accepted yet.
     pub local_ports: bool,
-    /// Those of all other local programs.
+    /// Reset the connections of all other local programs.
     pub other_ports: bool,
 }
 
 impl Reset {
-    /// The connections of all local programs.
+    /// Resets the connections of all local programs.
     pub const PROGRAMS: Self = Self {
         stranded: false,
         local_ports: true,
@@ -118,14 +121,14 @@ impl std::ops::BitOrAssign for Reset {
 /// The recipients of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeTarget {
-    /// The machine that gets a probe of its own.
+    /// The machine that gets the probe by unicast, if any.
     pub mac: Option<Mac>,
-    /// All machines on the network get a probe.
+    /// The probe is broadcast to all machines on the network.
     pub is_broadcast: bool,
 }
 
 impl ProbeTarget {
-    /// One broadcast.
+    /// A single broadcast probe.
     pub const ALL: Self = Self {
         mac: None,
         is_broadcast: true,
@@ -166,9 +169,10 @@ pub enum Report {
         /// The guard has removed the address.
         removed: bool,
     },
-    /// About the packets that this node passes on in the ring of a VIP.
+    /// Whether the packets that this node passes on in the ring of a VIP can leave it.
     Copies {
-        /// The host's firewall drops them. False: they leave again, or no ring is left.
+        /// The host's firewall drops the packets that this node passes on. False if they leave
+        /// again, or no ring is left.
         are_dropped: bool,
     },
     /// Some of this node's open connections. The guard lists all of them in each
@@ -181,7 +185,7 @@ pub enum Report {
     DroppingChains(Vec<String>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.
     Rejected(Part, Option<String>),
-    /// The guard works, but is busy or waits for the kernel.
+    /// A heartbeat: the guard works, but is busy or waits for the kernel.
     Waiting,
     /// The kernel refused something.
     Trouble {
@@ -194,7 +198,7 @@ pub enum Report {
 /// holds its VIPs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Part {
-    /// `vip.routes`
+    /// The routes of `vip.routes`.
     Routes,
     /// The rules for `service.share_port`.
     SharedPorts,
@@ -204,7 +208,7 @@ pub enum Part {
     Spreading,
     /// The tunnel for `vip.announce = "route"`.
     Tunnel,
-    /// The rules for that tunnel.
+    /// The firewall rules for the tunnel of `vip.announce = "route"`.
     TunnelRules,
     /// The rules that keep the host's NAT away from the messages between the nodes.
     OwnPackets,
@@ -217,7 +221,7 @@ pub enum VipReport {
     Link {
         /// Whether the interface can have the VIP.
         state: LinkState,
-        /// The interface's own link-layer address.
+        /// The interface's own MAC address.
         mac: Mac,
         /// Whether this node has a route to the VIP's subnet, or would add one.
         knows_subnet: bool,
@@ -244,15 +248,15 @@ pub enum VipReport {
     Probed {
         /// The time in the order.
         requested_at: Time,
-        /// The link-layer addresses of machines that have just probed the VIP themselves.
+        /// The MAC addresses of other machines that have just probed the VIP themselves.
         competitors: Vec<Mac>,
     },
     /// Another machine uses an address of the VIP: it answered a probe, or announced itself.
     Answered {
-        /// The machine's link-layer address.
+        /// The machine's MAC address.
         mac: Mac,
-        /// The address has answered an ICMP echo request within the last half second, as a machine
-        /// that really uses it.
+        /// The address has also answered an ICMP echo request within the last half second. So the
+        /// machine really uses it, and the ARP or ND packet isn't just forged.
         by_ip: bool,
     },
     /// Whether the VIP's interface reaches other machines: as soon as it is known, and after each
@@ -264,14 +268,14 @@ pub enum VipReport {
     /// Whether a gateway on the VIP's interface answers, for each IP version of the VIP that has
     /// one. `None` if it has none.
     Gateway(Option<bool>),
-    /// Whether the packets that [`Shares::peer`](super::Shares::peer) passes on arrive on this
-    /// node: as soon as it is known, and after each change.
+    /// Whether the test packets of [`Shares::peer`](super::Shares::peer), the node that would pass
+    /// packets to this one, arrive here. Reported as soon as it is known, and after each change.
     Reached(bool),
     /// How many connections of local programs remain at the VIP's addresses after the resets.
     Connections(u64),
     /// The guard has announced the VIP.
     Announced {
-        /// How many addresses could not be announced: IPv4, IPv6.
+        /// How many addresses could not be announced: first IPv4, then IPv6.
         failed: [u32; 2],
         /// This is the first announcement since this node took the VIP: the takeover is complete.
         first: bool,

@@ -52,7 +52,8 @@ pub enum Message {
     VoteRequest(VoteRequest),
     /// The reply to a vote request: the addresses that the sender grants.
     Grant(Grant),
-    /// Some of the sender's open connections. It has no acknowledgement, and no part in the election.
+    /// Some of the sender's open connections, whose clients get a reset if the sender dies. This
+    /// message has no acknowledgement, and no part in the election.
     Connections(ConnectionList),
 }
 
@@ -81,7 +82,7 @@ impl ConnectionList {
 pub struct TcpConnection {
     /// The end at the VIP.
     pub server: (IpAddr, u16),
-    /// The other end.
+    /// The client's end.
     pub client: (IpAddr, u16),
 }
 

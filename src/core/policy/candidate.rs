@@ -21,15 +21,16 @@ use crate::model::{
 use crate::node::Context;
 use crate::services::Services;
 
-/// The priority of a node that can have only some of the addresses.
+/// The priority of a node that can have only the IPv4 or only the IPv6 addresses of a VIP.
 const LOWEST_PRIORITY: u8 = 1;
 /// How long a node isn't eligible after the kernel has refused the address, or another program has
 /// removed it repeatedly.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// A node that has just become a candidate waits this long at most for its backends, before it
-/// replaces a holder that has them.
+/// A node that has just become a candidate doesn't preempt while it is worse than another, for
+/// example because its backends are not up yet. That extra restriction lasts this long at most.
 const RETURN_TIME: Duration = Duration::from_secs(10);
-/// Another program that removes the address this often within this time will do so again.
+/// If another program removes the address `MAX_REMOVALS` times within `REMOVAL_PERIOD`, it will do
+/// so again, so this node goes into hold-down.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
@@ -41,7 +42,7 @@ const MAX_FAILED_CHECKS: usize = 127;
 pub(crate) struct Candidate {
     pub(crate) settings: VipSettings,
 
-    // What `update` derives.
+    // The following fields are derived by `update`.
     /// Why this node isn't eligible; `None` if it is.
     pub(crate) obstacle: Option<Cause>,
     /// The effective priority, and whether everything tracked with weight 0 is healthy.
@@ -50,30 +51,33 @@ pub(crate) struct Candidate {
     pub(super) priority_to_exceed: u8,
     /// Why this node doesn't replace a living holder of lower priority; `None` if it does.
     pub(crate) restraint: Option<Reason>,
-    /// What another candidate does and this node can't, at this moment.
+    /// Why this node serves clients worse than another candidate at this moment. That has its full
+    /// effect only after it has lasted; see `comparison`.
     difference: Option<Reason>,
-    /// Whether there has been such a difference for long enough.
+    /// Whether this node has been worse than another for long enough to yield.
     comparison: Comparison,
-    /// A node has held the VIP since this one became eligible.
+    /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
     /// The highest effective priority during the current hold.
     peak_priority: u8,
 
-    // The facts.
+    // The following fields are recorded facts.
     /// The state of the VIP's interface; `None` until the guard has reported it.
     pub(crate) link: Option<LinkState>,
-    /// The MAC address of that interface.
+    /// The MAC address of the VIP's interface.
     pub(crate) mac: Mac,
-    /// Whether a gateway on that interface answers; `None` if it has none.
+    /// Whether a gateway on the VIP's interface answers; `None` if it has none.
     pub(crate) reaches_gateway: Option<bool>,
     pub(crate) reach: Reach,
     pub(crate) path: Path,
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(crate) moved_to: Option<MemberId>,
-    /// Since when this node has been eligible, with contact to the holder.
+    /// Since when this node has been eligible and in contact with the holder. `preempt_delay`
+    /// counts from this time.
     pub(crate) since: Time,
-    /// Until when this node isn't eligible, and why: it could not keep the addresses.
+    /// The hold-down: until when this node isn't eligible because it could not keep the addresses,
+    /// and the cause.
     hold_down: Option<(Time, Cause)>,
     /// When other programs lately removed the address from this node.
     removals: Vec<Time>,
@@ -83,15 +87,15 @@ pub(crate) struct Candidate {
 /// The state of a VIP's group on this node. A VIP without a group has the default.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Group {
-    /// This node can't hold one of the VIPs.
+    /// This node isn't eligible for one of the group's VIPs.
     pub(super) has_obstacle: bool,
-    /// This node can have only some addresses of one of the VIPs.
+    /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
-    /// The node that holds the leader.
+    /// The node that holds the group's first VIP, its leader.
     pub(super) holder: Option<MemberId>,
 }
 
-/// The facts that a new daemon inherits.
+/// The part of a [`Candidate`] that the new daemon of an upgrade inherits.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedCandidate {
@@ -122,7 +126,9 @@ impl Candidate {
             peak_priority: 0,
             link: None,
             mac: Mac::default(),
-            // What is not measured yet doesn't preempt.
+            // Until the guard has measured the gateway, count it as silent, so that this node
+            // doesn't preempt a holder whose gateway answers. `None` would mean that there is no
+            // gateway.
             reaches_gateway: Some(false),
             reach: Reach::default(),
             path: Path::default(),
@@ -190,8 +196,8 @@ impl Candidate {
         };
     }
 
-    /// Derives eligibility, priority and restraint. `term` is that of this node's hold, if it has
-    /// one. Returns an order for the guard, if there is one.
+    /// Derives this node's eligibility and priority, and whether it preempts. `term` is that of
+    /// this node's hold, if it has one. Returns an order for the guard, if there is one.
     pub(crate) fn update(
         &mut self,
         state: VipState,
@@ -255,8 +261,9 @@ impl Candidate {
         }
     }
 
-    /// See [`VipAdvertisement::failed_checks`](crate::VipAdvertisement::failed_checks). A check
-    /// without a result counts, so that a starting node gets no clients before its program runs.
+    /// How many tracked checks don't pass on this node, for a VIP with `active = "all"` and
+    /// `local_ports`; otherwise 0. A check without a result counts, so that a starting node gets no
+    /// clients before its program runs.
     pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
         if !(vip.is_all_active && vip.has_local_ports) {
@@ -292,13 +299,14 @@ impl Candidate {
             .update(self.difference.is_some(), delay, context.now);
     }
 
-    /// Why this node serves clients worse than another candidate, if it does.
+    /// Why this node serves clients worse than another candidate, once that has lasted long enough
+    /// to count; `None` otherwise.
     pub(crate) fn shortfall(&self) -> Option<Reason> {
         self.difference.filter(|_| self.comparison.yields)
     }
 
-    /// Why this node gets no clients that it doesn't have yet: it may be worse than another, or
-    /// isn't measured yet.
+    /// Why this node must not take on more clients, by preemption or by a new share: it is worse
+    /// than another at this moment, or its ports are not checked yet.
     pub(crate) fn doubt(&self, context: &Context<'_>) -> Option<Reason> {
         self.difference.or(context
             .node
@@ -312,7 +320,8 @@ impl Candidate {
         let services = &context.node.services;
         let base_priority = self.settings.base_priority;
         let measured = Candidacy::new(base_priority, self.contributions(services, false));
-        // Lost backends move no VIP before it is known that another node reaches them.
+        // A holder that has lost its backends counts them as healthy until it knows that another
+        // node still reaches them. A fault that all nodes share must not move the VIP.
         let defended = if is_holding && self.reach.is_loss_undecided(context.now) {
             Candidacy::new(base_priority, self.contributions(services, true))
         } else {
@@ -331,7 +340,8 @@ impl Candidate {
         self.priority_to_exceed = defended.effective_priority.min(limit);
     }
 
-    /// Derives why this node isn't eligible, with the last results of what it tracks.
+    /// Derives why this node isn't eligible, if it isn't. It uses the results of tracked services
+    /// and checks from the last [`update`](Self::update).
     pub(crate) fn update_obstacle(&mut self, context: &Context<'_>) {
         self.obstacle = self
             .host_obstacle(context)
@@ -354,19 +364,20 @@ impl Candidate {
         } else if let Some(cause) = link.obstacle() {
             Some(cause)
         } else if link == LinkState::Partial && self.can_another_have_all(context) {
-            // Without such a node, some of the addresses are better than none.
+            // This node can have only some of the addresses, and another node can have all. If none
+            // could, it would stay eligible, because some are better than none.
             Some(Cause::AddressRefused)
         } else if self.reach.misses_clients() {
             Some(Cause::ClientsUnreachable)
         } else {
-            // The node is starting, doesn't listen, is checking its backends again, or has lost all
-            // peers and backends.
+            // The remaining reasons: the node is starting, doesn't listen, is checking its backends
+            // again, or has lost all peers and backends.
             node.readiness.obstacle()
         }
     }
 
-    /// Whether another node can have all addresses. Those that can have only some advertise the
-    /// lowest priority.
+    /// Whether another eligible node can have all addresses of the VIP. Nodes that can have only
+    /// some advertise the lowest priority.
     fn can_another_have_all(&self, context: &Context<'_>) -> bool {
         context
             .members
@@ -378,7 +389,7 @@ impl Candidate {
             })
     }
 
-    /// Why this backup doesn't replace a living holder.
+    /// Why this backup doesn't preempt a living holder of lower priority; `None` if it does.
     fn restraint(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
         let Context { now, node, .. } = *context;
         let VipSettings {
@@ -386,7 +397,8 @@ impl Candidate {
             track,
             ..
         } = &self.settings;
-        // The backends of a node that has just returned may need several checks to rise.
+        // A node that has just returned is compared by its backends, too. They may need several
+        // checks to rise, and it must not take the VIP from a holder that has them.
         let on_return = || {
             self.measured(context)
                 .shortfall(&self.settings, Counts::ALL, context)
@@ -405,9 +417,10 @@ impl Candidate {
         } else if let Some(reason) = on_return.or(self.doubt(context)) {
             Some(reason)
         } else if holder.is_some_and(|id| node.services.has_unconfirmed_difference(id)) {
-            // A node that starts takes its first result as the verdict, so a former primary would
-            // skip `rise`. On a node that was cut off, a backup can be up again before the primary
-            // is.
+            // Don't preempt on a verdict that differs from the holder's and isn't confirmed yet. A
+            // node that starts takes its first result as the verdict, so a former primary database
+            // would skip `rise`. And on a node that was cut off, a backup can be up again before
+            // the primary is.
             Some(Reason::BackendsUnconfirmed)
         } else {
             track
@@ -417,7 +430,8 @@ impl Candidate {
         }
     }
 
-    /// Why this holder would leave the VIP to an older one (R9 of `PROTOCOL.md`).
+    /// Why this holder, in a split brain, would leave the VIP to a holder of lower priority whose
+    /// hold is older (R9 of `PROTOCOL.md`).
     ///
     /// The two holders decide by advertisements from before their contact. So this must not depend
     /// on the other one.
@@ -463,8 +477,9 @@ impl Candidate {
         }
     }
 
-    /// When a whole cluster starts, its best node becomes the first holder, even if it is late.
-    /// Later holders are replaced at once.
+    /// Whether this node leaves a vacant VIP to a better node that is still starting, or to one
+    /// that it hasn't received yet. So when a whole cluster starts, its best node becomes the first
+    /// holder, even if it is late. Once the VIP has had a holder, no node waits.
     fn waits_for_starting_node(&self, rank: Rank, context: &Context<'_>) -> bool {
         let Context {
             now,
@@ -480,8 +495,8 @@ impl Candidate {
                 || members.has_unseen_node(me))
     }
 
-    /// What each tracked service and check contributes. With `ignore_lost_backends`, services count
-    /// as healthy.
+    /// What each tracked service and check contributes to the priority. With
+    /// `ignore_lost_backends`, services count as healthy.
     fn contributions(
         &self,
         services: &Services,
@@ -518,8 +533,8 @@ impl Candidate {
         }
     }
 
-    /// Whether a hand-over to a node with this priority is no consequence of a drop of this
-    /// holder's own priority.
+    /// Whether a hand-over to a node with this priority is a failback: the other node has
+    /// recovered, rather than this holder's own priority having dropped.
     pub(super) fn is_failback(&self, priority: u8) -> bool {
         self.priority_to_exceed >= self.peak_priority.min(priority)
     }
@@ -533,7 +548,8 @@ impl Candidate {
         until.map(|until| until.since(now))
     }
 
-    /// Records why the guard has lost the addresses, or could not add them.
+    /// Records why the guard has lost the addresses, or could not add them. If that is likely to
+    /// happen again, this node goes into hold-down.
     pub(crate) fn record_lost_addresses(&mut self, cause: Cause, now: Time) {
         let will_repeat = match cause {
             Cause::AddressRefused => true,
@@ -572,8 +588,9 @@ impl Candidate {
         }
     }
 
-    /// Whether only news or the [deadline](Self::deadline) can change this candidate. Most
-    /// restraints of a backup end with time.
+    /// Whether only an input or the [deadline](Self::deadline) can change this candidate, so that
+    /// rounds may skip the VIP. That is not so for a backup that doesn't preempt yet, because most
+    /// reasons for that end with time.
     pub(crate) fn is_stable(&self, state: VipState) -> bool {
         let waits =
             state == VipState::Backup && !matches!(self.restraint, None | Some(Reason::NoPreempt));
@@ -598,7 +615,8 @@ impl Candidate {
 
 /// What a tracked service or check contributes to this node's candidacy.
 pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
-    // A reload must not make all nodes ineligible until the first result of what it has added.
+    // A service or check that a reload has added is neutral until its first result. Otherwise the
+    // reload would make all nodes ineligible at once.
     if services.awaits_first_result(tracked) {
         Contribution::Points(0)
     } else {
@@ -606,8 +624,8 @@ pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services
     }
 }
 
-/// A member's position in the order of a spread VIP, by rendezvous hashing. The highest value comes
-/// first.
+/// A member's position in the order of a VIP with `placement = "spread"`, by rendezvous hashing.
+/// The highest value comes first.
 pub(super) fn position(vip: VipId, member: MemberId) -> u16 {
     (hash(hash(vip.0) ^ member.0) >> 48) as u16
 }

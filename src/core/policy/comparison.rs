@@ -21,11 +21,12 @@ use crate::members::Advertising;
 use crate::model::{Abilities, Reason, VipSettings, VipState};
 use crate::node::Context;
 
-/// How far apart two nodes can notice a fault that they share, or its end. A shorter difference has
-/// no effect, except on preemption.
+/// How long a node has to be worse than another before it yields, and better again before that
+/// ends. Two nodes can notice a fault that they share this far apart. A shorter difference only
+/// keeps the node from taking on more clients.
 pub(super) const COMPARISON_DELAY: Duration = Duration::from_millis(2500);
 
-/// What one node was seen to do for one VIP.
+/// The measured abilities of one node that are compared for one VIP.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Measured<'a> {
     pub(super) abilities: &'a Abilities,
@@ -34,7 +35,8 @@ pub(super) struct Measured<'a> {
     pub(super) failed_checks: u8,
 }
 
-/// The abilities that only count in some situations.
+/// Selects whether a comparison of nodes includes their closed ports and their usable backends.
+/// These count only in some situations.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Counts {
     pub(super) ports: bool,
@@ -59,7 +61,8 @@ impl<'a> Measured<'a> {
         }
     }
 
-    /// The first thing that `other` does and this node can't.
+    /// Why this node is worse than `other`: the first thing that `other` does and this node can't.
+    /// `None` if there is nothing.
     pub(super) fn lacks(self, other: Self, vip: &VipSettings, counts: Counts) -> Option<Reason> {
         let own = self.abilities;
         let theirs = other.abilities;
@@ -93,7 +96,8 @@ impl<'a> Measured<'a> {
             .find_map(|(reason, differs)| differs.then_some(reason))
     }
 
-    /// Why this node is worse than one of the other holders and candidates, if it is.
+    /// Why this node is worse than one of the other holders and candidates: that node does
+    /// something that this one can't, and lacks nothing that this one does.
     pub(super) fn shortfall(
         self,
         vip: &VipSettings,
@@ -104,7 +108,8 @@ impl<'a> Measured<'a> {
             .members
             .advertising(vip.id)
             .filter(|(_, member, advertised)| {
-                // A member with another configuration may have other services.
+                // Compare only with members that have the same configuration. Others may have other
+                // services.
                 member.advertisement().config == context.node.settings.config
                     && advertised.state != VipState::Initialize
                     && member.is_responsive(context.now)
@@ -117,7 +122,7 @@ impl<'a> Measured<'a> {
 }
 
 impl Abilities {
-    /// Whether another node has found a port closed.
+    /// Whether another node's path checks have found one of this node's ports closed.
     pub(crate) fn has_closed_port(&self) -> bool {
         self.closed_ports.as_ref().map_or(0, BTreeSet::len) > 0
     }

@@ -29,37 +29,44 @@ use crate::services::{Loss, Service};
 
 /// How long a node can need to receive another one's result, packet loss included.
 const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);
-/// When clients have ejected the last backend of a service, this node checks all of them at once,
-/// as the other nodes do. If all fail, or none answers within this time, they count as lost.
+/// When failed client connections have ejected the last backend of a service, this node checks all
+/// its backends at once. If all fail, or none answers within this time, they count as lost.
 const RECHECK_TIME: Duration = Duration::from_millis(20);
-/// A node that still reaches the backends proves it within this time. A later success can mean that
-/// the backends have recovered, which this node will notice soon.
+/// After this node has lost its backends, another node proves that it still reaches them by a
+/// successful check within this time. A later success can also mean that the backends have
+/// recovered, which this node will notice soon.
 const PROOF_TIME: Duration = Duration::from_millis(250);
-/// A node still reports a neighbour for almost this long after its last packet. A shorter
-/// difference between nodes means nothing.
+/// How long another node has to reach a neighbour while this node reaches none, before this node
+/// yields. A node still reports a neighbour for almost this long after its last packet, so a
+/// shorter difference means nothing.
 const NEIGHBOURS_DELAY: Duration = Duration::from_secs(1);
 
-/// What this node and the others reach for one VIP.
+/// The comparison of what this node and the other candidates reach for one VIP: the tracked
+/// backends, and other machines on the VIP's network.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reach {
-    /// Another candidate reaches more of the backends.
+    /// Whether another candidate reaches more of the tracked backends.
     backends: Comparison,
     /// The priority of the candidate that reaches the most backends, while this node yields to it.
     #[serde(skip)]
     pub(super) better_priority: Option<u8>,
-    /// This node has lost all backends of a service.
+    /// Whether this node has lost all backends of a tracked service, and whether the other nodes
+    /// have, too.
     loss: BackendLoss,
-    /// How far apart the nodes can notice the same failure of a backend.
+    /// How much later than another node one node can notice the same failure of a backend.
     #[serde(skip)]
     delay: Duration,
-    /// Another candidate reaches machines on the VIP's network, and this node reaches none.
+    /// Whether another candidate reaches machines on the VIP's network, while this node reaches
+    /// none.
     neighbours: Comparison,
     /// A machine on the VIP's network that this node reaches. Members don't count.
     pub(crate) neighbour: Option<IpAddr>,
-    /// Since when no such machine answers any more, if no peer was received since.
+    /// When the last machine on the VIP's network stopped answering. Cleared when one answers
+    /// again, or when a peer's advertisement arrives.
     neighbours_lost_at: Option<Time>,
-    /// The peers were lost together with these machines.
+    /// This node has lost all peers at about the same time as the machines on the VIP's network. So
+    /// its own connection has probably failed.
     #[serde(skip)]
     is_cut_off: bool,
     /// The machine that the guard was last asked to try, because another node reaches it.
@@ -67,18 +74,19 @@ pub(crate) struct Reach {
     tried_neighbour: Option<IpAddr>,
 }
 
-/// Whether another node is better off than this one. The result follows a comparison after a delay.
+/// A debounced comparison with other nodes. `yields` becomes true when another node has been better
+/// off than this one for some time, and false again in the same way.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Comparison {
     pub(super) yields: bool,
-    /// Since when the comparison has contradicted `yields`.
+    /// Since when the current comparison has differed from `yields`.
     contradicted_since: Option<Time>,
 }
 
 impl Comparison {
-    /// Takes in the current comparison. The result changes after the comparison has contradicted it
-    /// for `delay`.
+    /// Records whether another node is better off now. `yields` follows when that has been so for
+    /// `delay`.
     pub(super) fn update(&mut self, is_other_better: bool, delay: Duration, now: Time) {
         if is_other_better == self.yields {
             self.contradicted_since = None;
@@ -91,7 +99,7 @@ impl Comparison {
         }
     }
 
-    /// Whether the other node is better off now.
+    /// Whether another node is better off at this moment, without the delay.
     fn is_other_better(&self) -> bool {
         if self.contradicted_since.is_some() {
             !self.yields
@@ -100,7 +108,7 @@ impl Comparison {
         }
     }
 
-    /// When the result changes if the comparison stays the same.
+    /// When `yields` changes if the comparison stays as it is.
     pub(super) fn deadline(&self, delay: Duration) -> Option<Time> {
         self.contradicted_since.map(|since| since + delay)
     }
@@ -113,9 +121,11 @@ struct BackendLoss {
     since: Option<Time>,
     /// When the last loss ended.
     ended_at: Option<Time>,
-    /// Another candidate has reached backends of all services during the present loss.
+    /// Whether another candidate has reached backends of all tracked services during the present
+    /// loss.
     others: Comparison,
-    /// Another candidate still has backends, as far as it has noticed.
+    /// Another candidate still advertises usable backends. It may just not have noticed the loss
+    /// yet.
     others_have_backends: bool,
     /// When `update` is due even if nothing happens.
     #[serde(skip)]
@@ -125,14 +135,15 @@ struct BackendLoss {
 /// When the other candidates last reached a backend of each service that a VIP tracks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct ReachedByOthers {
-    /// Any of them.
+    /// The latest such time of any candidate.
     latest: Option<Time>,
-    /// One that may replace a living holder.
+    /// The latest such time of a candidate that may preempt, and so could get the VIP.
     by_successor: Option<Time>,
 }
 
 impl BackendLoss {
-    /// `delay`: how far apart the nodes can notice the same failure.
+    /// Compares this node's loss of backends with the other candidates. `delay` is how much later
+    /// than this node another one can notice the same failure.
     fn update(&mut self, loss: Loss, by_others: ReachedByOthers, delay: Duration, now: Time) {
         if loss == Loss::None {
             if self.since.take().is_some() {
@@ -152,7 +163,8 @@ impl BackendLoss {
                 delay
             };
             self.others_have_backends = by_others.latest.is_some() && loss != Loss::ByOperator;
-            // Another node may have the same loss, and not have noticed it yet.
+            // Only a success after this node's loss counts. A node with an older one may have the
+            // same loss, and not have noticed it yet.
             let others_reach = by_others.latest.is_some_and(|at| at >= since);
             self.others
                 .update(others_reach && loss != Loss::ByOperator, delay, now);
@@ -166,14 +178,14 @@ impl BackendLoss {
         self.deadline = times.into_iter().flatten().filter(|at| *at > now).min();
     }
 
-    /// True while this node can't tell yet whether the others have lost the backends, too. A holder
-    /// keeps the VIP meanwhile.
+    /// Whether this node has lost its backends, and can't tell yet whether the others have, too. A
+    /// holder keeps the VIP meanwhile.
     fn is_undecided(&self, delay: Duration, now: Time) -> bool {
         let is_new = self.since.is_some_and(|since| now < since + delay);
         !self.others.yields && (is_new || self.others_have_backends)
     }
 
-    /// Whether the loss ended so recently that it may come back.
+    /// Whether the backends have come back so recently that they may be lost again.
     fn is_recovering(&self, delay: Duration, now: Time) -> bool {
         self.since.is_none() && self.ended_at.is_some_and(|ended_at| now < ended_at + delay)
     }
@@ -185,7 +197,8 @@ impl Reach {
         let now = context.now;
         let services = || context.node.services.tracked_by(vip);
         let others = || context.members.holders_and_candidates(vip.id, now);
-        // Up to one health check interval, and some time for the advertisement.
+        // Another node notices a backend's failure up to one health check interval later, and its
+        // advertisement takes some more time.
         let longest = services().map(Service::check_interval).max();
         self.delay = longest.map_or(Duration::ZERO, |interval| {
             interval * 5 / 4 + ADVERTISEMENT_DELAY
@@ -212,14 +225,16 @@ impl Reach {
         self.better_priority =
             better_priority.filter(|_| self.backends.yields || self.loss.others.yields);
 
-        // On networks that don't answer probes, a silent neighbour shows nothing.
+        // With `probe = "none"` the network may not answer ARP or ND probes, so a missing neighbour
+        // shows nothing.
         let is_missing = self.neighbour.is_none() && vip.probe_method == ProbeMethod::Arp;
         let of_others = if is_missing {
             context.members.neighbour(vip.id, now)
         } else {
             None
         };
-        // A later message of a peer shows that no failure of this node's port has caused the loss.
+        // If a peer's advertisement has arrived after the neighbours fell silent, this node's own
+        // switch port has not failed. Then forget the loss.
         self.neighbours_lost_at.take_if(|at| {
             context
                 .members
@@ -250,13 +265,14 @@ impl Reach {
         times.into_iter().flatten().min()
     }
 
-    /// Whether this node has lost nothing. After a loss, the times in the members' advertisements
-    /// matter.
+    /// Whether this node has lost neither backends nor neighbours, so that rounds may skip the VIP.
+    /// After a loss, each decision depends on the ages in the members' advertisements.
     pub(super) fn is_stable(&self) -> bool {
         self.loss.since.is_none() && self.neighbours_lost_at.is_none()
     }
 
-    /// Stores the guard's report of a machine that answers, or that none does.
+    /// Records the guard's report of a machine on the VIP's network that answers, or with `None`
+    /// that no machine does.
     pub(crate) fn record_neighbour(&mut self, address: Option<IpAddr>, now: Time) {
         if address.is_some() || self.neighbour.is_some() {
             self.neighbours_lost_at = address.is_none().then_some(now);
@@ -264,8 +280,8 @@ impl Reach {
         self.neighbour = address;
     }
 
-    /// This node has paused, and its guard may not have asked any neighbour meanwhile. So that time
-    /// doesn't count.
+    /// Leaves a process pause out of the time for which this node has reached no neighbour. Its
+    /// guard may not have probed any meanwhile.
     pub(crate) fn record_pause(&mut self, late: Duration, now: Time) {
         if let Some(since) = self
             .neighbours
@@ -277,8 +293,8 @@ impl Reach {
         }
     }
 
-    /// The VIP's interface has its link again, which proves nothing about the backends yet. The
-    /// node waits as after a loss.
+    /// Treats the backends as just recovered, so that this node doesn't preempt at once. That
+    /// follows the return of the VIP's link, which proves nothing about the backends yet.
     pub(crate) fn suspect_loss(&mut self, now: Time) {
         self.loss.ended_at = Some(now);
     }
@@ -293,14 +309,14 @@ impl Reach {
         self.loss.others.yields
     }
 
-    /// Whether this node has reached no machine on the VIP's network for a while, although another
-    /// node does or may.
+    /// Whether this node is cut off from the VIP's network: it has reached no machine there for a
+    /// while although another node does, or it has lost them together with all peers.
     pub(super) fn misses_clients(&self) -> bool {
         self.neighbours.yields || self.is_cut_off
     }
 
-    /// Whether this node may be losing its clients, or has had its backends again only for a short
-    /// time.
+    /// Whether this node may be losing the VIP's network, or has had its backends back only for a
+    /// short time. It doesn't preempt then.
     pub(super) fn is_unsteady(&self, now: Time) -> bool {
         self.neighbours.is_other_better() || self.loss.is_recovering(self.delay, now)
     }
@@ -316,13 +332,14 @@ fn better_connected_priority(vip: &VipSettings, context: &Context<'_>) -> Option
         .map(|service| service.backends().len())
         .sum();
     if usize::from(reached_here) == backends {
-        // No member reaches more. This is the usual case, and it saves the search through the
-        // members.
+        // This node reaches all backends, so no member reaches more. That is the usual case, and it
+        // saves the search through the members.
         return None;
     }
     let others = context.members.holders_and_candidates(vip.id, context.now);
     others
-        // Members with another configuration may have other backends.
+        // Compare only with members that have the same configuration. Others may have other
+        // backends.
         .filter(|(_, member, _)| member.advertisement().config == context.node.settings.config)
         .map(|(_, _, advertised)| (advertised.reached_backends, advertised.effective_priority))
         .filter(|(reached, _)| *reached > reached_here)
@@ -392,7 +409,7 @@ mod tests {
         by_successor: None,
     };
 
-    /// Another node reached the backends at this time.
+    /// Another candidate, which could take the VIP, has last reached the backends at this time.
     fn reached_at(milliseconds: u64) -> ReachedByOthers {
         ReachedByOthers {
             latest: Some(at(milliseconds)),

@@ -23,36 +23,41 @@ use crate::policy::Contribution;
 
 /// The time between two counts of the open connections.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// The same right after a cut. Until the new holder has announced the VIP, the clients connect to
-/// this node again.
+/// The time between two counts right after connections were reset. Each count repeats the reset,
+/// because clients reconnect to this node until the new holder has announced the VIP.
 const CUT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a VIP keeps its addresses at least, so that the resets can leave.
+/// How long a draining VIP keeps its addresses at least after its connections were cut, so that the
+/// resets can leave.
 const RESET_TIME: Duration = Duration::from_millis(300);
 
-/// The draining of one VIP.
+/// The state of a VIP that this node no longer holds, but whose addresses it keeps for open
+/// connections.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Draining {
     pub(super) since: Time,
-    /// When the draining ends, unless it continues in the ring of a new holder.
+    /// When a draining after a fault ends. Cleared when another node holds the VIP, because the
+    /// connections then continue through the ring.
     ends_at: Option<Time>,
-    /// The network of this node has paused. Until then it may get the VIP back without a move.
+    /// This node's network has failed, perhaps only for a moment. Until this time the node may get
+    /// the VIP back, so no connection is reset.
     paused_until: Time,
-    /// The services whose `drain_timeout` is over, or whose one writer is another backend on the
-    /// holder.
+    /// The services whose connections are cut: their `drain_timeout` is over, or they allow one
+    /// writer and the holder uses another backend.
     expired: BTreeSet<ServiceId>,
     /// When the connections of all services were cut.
     services_cut_at: Option<Time>,
-    /// When those at `local_ports` were cut.
+    /// When the connections at the VIP's `local_ports` were cut.
     local_ports_cut_at: Option<Time>,
-    /// When those of the other local programs were cut.
+    /// When the connections of all other local programs were cut.
     pub(super) other_ports_cut_at: Option<Time>,
     /// When the latest count was requested.
     counted_at: Time,
-    /// That count has found no connection.
+    /// The latest count has found no open connection.
     is_empty: bool,
-    /// A count has finished since the latest cut, and with it the resets.
+    /// A count has finished since the latest cut. The guard sends the resets with a count, so they
+    /// have left.
     has_reset: bool,
-    /// According to the latest count that has a result.
+    /// The number of open connections, by the latest count that has a result.
     connections: Option<u64>,
 }
 
@@ -75,7 +80,8 @@ impl Draining {
         }
     }
 
-    /// A draining that only resets all connections.
+    /// A draining that keeps no connection: it only has the addresses for long enough to reset all
+    /// of them.
     pub(super) fn for_resets(now: Time) -> Self {
         Self {
             services_cut_at: Some(now),
@@ -93,10 +99,12 @@ impl Draining {
         context: &Context<'_>,
     ) -> Option<Self> {
         let time = match obstacle? {
-            // The network may only pause.
+            // The network may return within `hang_timeout`, and the connections could then
+            // continue.
             cause if cause.is_network_fault() => context.node.timing.hang_timeout,
             _ if !has_failed_check(vip, context) => return None,
-            // The check may recover, or another node may become able to take the VIP.
+            // A tracked check has failed. Keep the connections at `local_ports`: the check may
+            // recover, or another node may become able to take the VIP.
             _ if vip.has_local_ports => vip.drain_timeout.max(RESET_TIME),
             _ => RESET_TIME,
         };
@@ -106,7 +114,8 @@ impl Draining {
         })
     }
 
-    /// Begins anew, because this node still serves the VIP.
+    /// Restarts the draining's timers. That happens in each round while this node still serves a
+    /// VIP with `active = "all"`.
     pub(super) fn restart(&mut self, now: Time) {
         *self = Self {
             paused_until: self.paused_until,
@@ -118,7 +127,8 @@ impl Draining {
         now < self.paused_until
     }
 
-    /// When the last kind of connections was cut. `None` while some continue.
+    /// When the last of the three kinds of connections was cut: services, `local_ports` and other
+    /// ports. `None` while one kind continues.
     fn all_cut_at(&self) -> Option<Time> {
         let programs_cut_at = self.local_ports_cut_at?.max(self.other_ports_cut_at?);
         Some(self.services_cut_at?.max(programs_cut_at))
@@ -183,13 +193,15 @@ impl Draining {
         if self.counted_at == Time::ZERO || now.since(self.counted_at) >= interval {
             self.counted_at = now;
             self.is_empty = false;
-            // Also the connections of services that a reload has removed.
+            // Cut the proxy's connections of all services, which includes services that a reload
+            // has removed.
             outputs.extend(self.services_cut_at.map(|_| Output::CutConnections {
                 vip: vip.id,
                 service: None,
             }));
             let reset = Reset {
-                // A short draining, as after another node's pause, spares that node's clients here.
+                // Reset this node's own clients of the VIP only if the draining lasts. A short one,
+                // as after another node's pause, leaves their connections to that node intact.
                 stranded: self.connections > Some(0) && now.since(self.since) >= ARP_CONVERGENCE,
                 local_ports: self.local_ports_cut_at.is_some(),
                 other_ports: self.other_ports_cut_at.is_some(),
@@ -199,7 +211,8 @@ impl Draining {
         false
     }
 
-    /// Records which kinds of connections have to end now.
+    /// Decides which kinds of connections have to end now, and records the time. The next count
+    /// resets them.
     fn cut(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
         let Facts {
             vip,
@@ -220,7 +233,8 @@ impl Draining {
             } else {
                 is_late
             };
-        // That reset also takes the sockets that the proxy has closed with unsent data.
+        // The reset of `local_ports` also covers the sockets that the proxy has closed with unsent
+        // data. So without `local_ports` it waits until the services are cut.
         let cuts_local_ports = cuts_all || is_late && (vip.has_local_ports || cuts_services);
         for (cut_at, is_due) in [
             (&mut self.services_cut_at, cuts_services),
@@ -237,19 +251,23 @@ impl Draining {
     }
 
     fn has_ended(&self, now: Time) -> bool {
-        // A reset can't leave without the addresses. But if a worker hangs, no count arrives.
+        // Wait for the count that sends the resets, because they can't leave without the addresses.
+        // But don't wait for ever: if a worker of the proxy hangs, no count arrives.
         let has_reset = |at| self.has_reset || now.since(at) > COUNT_INTERVAL * 2;
         if let Some(at) = self.all_cut_at() {
             return now.since(at) >= RESET_TIME && has_reset(at);
         }
-        // Until all clients send to the new holder, new connections can begin. A connection behind
-        // a published port isn't counted, and has to outlast a pause, too.
+        // An empty count ends the draining only after all clients have learned the new holder,
+        // because new connections can begin until then. It doesn't during a pause of the network
+        // either: connections to a container's published port aren't counted, and have to outlast
+        // the pause, too.
         let is_finished =
             self.is_empty && now.since(self.since) >= ARP_CONVERGENCE && !self.is_paused(now);
         is_finished || self.ends_at.is_some_and(|at| now >= at && has_reset(at))
     }
 
-    /// Cuts the connections of single services. Returns whether the time of all services is over.
+    /// Cuts the connections of each service whose `drain_timeout` is over, or whose one writer is
+    /// another backend on the holder. Returns whether that applies to all services.
     fn cut_expired(
         &mut self,
         vip: &VipSettings,
@@ -274,7 +292,8 @@ impl Draining {
     }
 }
 
-/// Whether a tracked check without a weight fails.
+/// Whether a tracked `[[check]]` has a result that makes this node ineligible, as a failed one
+/// without a weight does.
 fn has_failed_check(vip: &VipSettings, context: &Context<'_>) -> bool {
     let fails = |tracked: Tracked, weight: Weight| {
         let result = context.node.services.result(tracked);

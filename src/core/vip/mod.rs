@@ -33,45 +33,53 @@ use crate::model::{
 use crate::node::Context;
 use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
 
-/// Each VIP is decided at least this often. One move has no deadline, and can be this late: that
-/// after failed path checks, if no successor was ready at first.
+/// Each VIP is decided at least this often, even without news. One kind of move has no deadline of
+/// its own, and can be this late: a hand-over for failed path checks, if no successor was ready
+/// when it was first due.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
-/// One VIP on this node.
+/// All state of one VIP on this node: its policy, its election, its ring and its draining.
 #[derive(Debug, Clone)]
 pub struct VipInstance {
     pub(crate) candidate: Candidate,
     pub(crate) election: Election,
-    /// The addresses that the election is about: those of the settings, without the addition.
+    /// The addresses that the election covers: the configured ones, except those in `addition`,
+    /// which a reload has added.
     addresses: Arc<[IpAddr]>,
     pub(crate) addition: Option<Addition>,
     pub(crate) membership: Membership,
-    /// Clients may be connected through this node, although it doesn't hold the VIP.
+    /// Set while this node keeps the addresses without holding the VIP, because clients may be
+    /// connected through it.
     draining: Option<Draining>,
-    /// When and why this node has released the VIP, until it holds it again.
+    /// When and why this node last released the VIP. Cleared when it holds the VIP again.
     released: Option<(Time, Cause)>,
-    /// Local programs may have connections from a hold of this node that have got no reset.
+    /// Local programs may still have connections from this node's last hold, which need a reset
+    /// once another node has the VIP.
     owes_resets: bool,
-    /// The [stranded](Reset::stranded) clients were reset since the kernel has got the addresses.
+    /// The [stranded](Reset::stranded) clients on this node have been reset since its kernel got
+    /// the addresses.
     has_reset_stranded: bool,
     /// Since when this node has tried to acquire the VIP.
     attempting_since: Option<Time>,
     /// Why this holder keeps the VIP from a node that asks for it.
     objection: Option<Objection>,
-    /// An operator gives the VIP to the next machine that announces its address.
+    /// An operator offers the VIP to a machine outside the cluster: this node releases it when
+    /// another machine announces the address.
     pub(crate) is_offered: bool,
-    /// The holder has to announce the VIP; `true` also restarts a series that has just begun.
+    /// Set if the holder has to announce the VIP after the next decision. `true` restarts even a
+    /// series of announcements that has just begun.
     announcement: Option<bool>,
-    /// When the holder defends the address against a silent member.
+    /// When this holder announces the VIP again because a silent member has used its address; see
+    /// [`defend_against`](Self::defend_against).
     defends_at: Option<Time>,
     /// Actions for the driver. The core takes them after each call.
     pub(crate) outputs: Vec<Output>,
-    /// Set when the guard has removed the addresses. The core takes it, gives it its id, and sends
-    /// it.
+    /// This node's resignation, set when the guard has removed the addresses. The core takes it,
+    /// gives it its id, and sends it.
     pub(crate) resignation: Option<Resignation>,
 }
 
-/// What a new daemon needs to continue with a VIP without a transition.
+/// What the new daemon of an upgrade needs to continue with a VIP without a transition.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedVip {
@@ -113,7 +121,7 @@ impl VipInstance {
         }
     }
 
-    /// The state for a new daemon, right after the hold was renewed.
+    /// The state for the new daemon of an upgrade. Call this right after the hold was renewed.
     pub(crate) fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
             election: self.election.save(&self.situation(context)),
@@ -147,7 +155,9 @@ impl VipInstance {
         has_changed
     }
 
-    /// Leaves only those addresses of the settings to the election that it has had before (R22).
+    /// Splits the configured addresses after a reload: those that the VIP had before stay in its
+    /// election, and new ones get an election of their own (R22 of `PROTOCOL.md`). If none stays,
+    /// the VIP's election begins anew with all of them.
     fn separate_added_addresses(&mut self, now: Time) {
         let configured = self.settings().addresses.iter();
         let (mut kept, mut added): (Vec<IpAddr>, Vec<IpAddr>) =
@@ -160,15 +170,18 @@ impl VipInstance {
         self.addition = (!added.is_empty()).then(|| Addition::new(added.into()));
     }
 
-    /// Lets a holder acquire the added addresses, and makes them part of the VIP (R22).
+    /// Lets a holder acquire the addresses that a reload has added, and then makes them part of the
+    /// VIP (R22 of `PROTOCOL.md`).
     fn update_addition(&mut self, context: &Context<'_>) {
         let Some(mut addition) = self.addition.take() else {
             return;
         };
         let situation = self.situation(context);
         let is_acquired = addition.update(self.is_holding(), &situation, &mut self.outputs);
-        // A backup acquires all addresses together, and one that another VIP still has would block
-        // the others. But a backup that serves clients needs all of them now.
+        // A backup keeps the added addresses apart until all members have its configuration. It
+        // acquires a VIP's addresses all together, and one that another node still has in another
+        // VIP would block the takeover. With `active = "all"` it can't wait, because it serves
+        // clients at all addresses.
         let mut members = context.members.alive_or_suspect(context.now);
         let own_config = context.node.settings.config;
         let is_rolled_out = members.all(|(_, member)| member.advertisement().config == own_config);
@@ -189,7 +202,7 @@ impl VipInstance {
         }
     }
 
-    /// Requests the votes that the elections need, and returns the others.
+    /// Requests the votes that this VIP's elections need, and gives back those that they don't.
     pub(crate) fn update_votes(&mut self, quorum: &mut Quorum, now: Time) {
         let id = self.id();
         let intent = self.election.intent();
@@ -271,13 +284,15 @@ impl VipInstance {
         if self.defends_at.take_if(|at| context.now >= *at).is_some() {
             self.announce(false);
         }
-        // After the ring, which has to include a second holder before its clients come here.
+        // Announce only after the ring is updated. In a split brain the ring has to include the
+        // other holder before the announcement brings its clients here.
         if let Some(restart) = self.announcement.take().filter(|_| self.is_holding()) {
             self.order(VipOrder::Announce { restart });
         }
     }
 
-    /// Runs a step of the election, and carries out what it asks for.
+    /// Runs `step` on the VIP's election, and carries out the actions that the election then asks
+    /// for.
     pub(crate) fn in_election<T>(
         &mut self,
         context: &Context<'_>,
@@ -320,8 +335,9 @@ impl VipInstance {
         self.outputs.push(Output::Order(self.id(), order));
     }
 
-    /// Orders the guard to remove the addresses from the interface. Connections continue if that is
-    /// planned, or if they are draining already.
+    /// Orders the guard to remove the addresses from the interface, and decides whether the VIP
+    /// drains, so that open connections continue. It does after a planned move, with `active =
+    /// "all"`, and after some faults that may be brief.
     fn release(&mut self, is_planned: bool, context: &Context<'_>) {
         if is_planned || self.keeps_addresses() {
             self.draining
@@ -335,8 +351,9 @@ impl VipInstance {
     }
 
     fn update_draining(&mut self, context: &Context<'_>) {
-        // R16: a node that has the addresses gets no ICMP reply from them, so it can't tell forged
-        // ARP replies from a holder's.
+        // End a draining that delays this node's own takeover for too long. While it has the
+        // addresses it gets no ICMP reply from them, so it can't tell forged ARP replies from those
+        // of a real holder (R16 of `PROTOCOL.md`).
         let now = context.now;
         self.attempting_since = self
             .election
@@ -355,13 +372,16 @@ impl VipInstance {
             self.release(true, context);
         }
         self.owes_resets |= self.is_holding();
-        // The end of the draining would cancel the order for the hold.
+        // Leave the draining alone while the guard has an order for a hold. Ending it sends a
+        // release, which would cancel that order.
         if self.election.is_acquiring() {
             return;
         }
         let holder = self.holder(context).filter(|id| *id != context.me);
         if self.owes_resets && holder.is_some() && !self.is_draining() {
-            // The VIP has moved after a hang or a long pause. Waiting clients don't know that yet.
+            // Another node has taken the VIP while this one hung or paused. Clients that wait on
+            // connections to this node don't know that, so take the addresses back, hidden, just to
+            // reset them.
             self.draining = Some(Draining::for_resets(now));
             self.order(VipOrder::Release { drain: true });
         }
@@ -417,8 +437,9 @@ impl VipInstance {
             .push(Output::CountConnections { vip: vip.id, reset });
     }
 
-    /// Resets the stranded clients when the addresses are here to stay. If a silent holder returns
-    /// instead, these clients continue.
+    /// Resets the [stranded](Reset::stranded) clients once this node has the addresses: its own
+    /// programs that are connected to the VIP on another node. That waits while a silent holder may
+    /// return, because their connections would then continue.
     fn reset_stranded_clients(&mut self) {
         let has_addresses = self.is_holding() || self.keeps_addresses() && self.is_draining();
         let is_due = has_addresses && (self.has_reset_stranded || !self.membership.awaits_holder);
@@ -433,26 +454,28 @@ impl VipInstance {
         }
     }
 
-    /// The guard has removed the addresses after an order.
+    /// Handles the guard's report that it has removed the addresses as ordered.
     pub(crate) fn released(&mut self, context: &Context<'_>) {
-        // During an acquisition this is the answer to an earlier order.
+        // A release that is reported during an acquisition belongs to an earlier order.
         if !self.election.is_acquiring() {
             self.hold_lost(Cause::GuardLost, context);
         }
     }
 
-    /// The guard doesn't have the addresses any more, or could not add them.
+    /// Handles the guard's report that it doesn't have the addresses any more, or could not add
+    /// them.
     pub(crate) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
         self.candidate.record_lost_addresses(cause, context.now);
-        // The reason of the loss may have arrived since the last decision.
+        // Update the eligibility first. The cause of the loss, such as a link that went down, may
+        // have been reported since the last decision.
         self.candidate.update_obstacle(context);
         self.in_election(context, |election, situation| {
             election.hold_ended(cause, situation);
         });
     }
 
-    /// The guard has sent the probe that was requested at `requested_at`. The machines `senders`
-    /// have just probed the address themselves.
+    /// Handles the guard's report that it has sent the probe that was ordered at `requested_at`.
+    /// `senders` are other machines that have just probed the address themselves.
     pub(crate) fn address_probed(
         &mut self,
         requested_at: Time,
@@ -474,7 +497,8 @@ impl VipInstance {
         }
     }
 
-    /// Another machine has answered a probe for the address, or has announced it.
+    /// Handles the guard's report that another machine has answered a probe for the address, or has
+    /// announced it.
     pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
         self.in_election(context, |election, situation| {
             election.address_answered(mac, by_ip, situation);
@@ -511,8 +535,8 @@ impl VipInstance {
         }
     }
 
-    /// Clients may send to another machine. If this node holds the VIP after the next decision, it
-    /// announces that.
+    /// Requests an announcement of the VIP, because clients may have learned another machine's MAC
+    /// address. It is sent if this node holds the VIP after the next decision.
     pub(crate) fn announce(&mut self, restart: bool) {
         *self.announcement.get_or_insert(restart) |= restart;
     }
@@ -523,7 +547,7 @@ impl VipInstance {
             .for_each(|draining| draining.record_count(connections));
     }
 
-    /// The kernel doesn't allow the VIP to drain.
+    /// Ends the draining at once, because the kernel has refused what it needs.
     pub(crate) fn end_draining(&mut self) {
         self.owes_resets = false;
         self.draining = None;
@@ -558,13 +582,13 @@ impl VipInstance {
             .map_or(&[], |addition| &addition.addresses)
     }
 
-    /// Whether the guard has no order to add or remove addresses that it has not answered.
+    /// Whether no order to add or remove addresses waits for the guard's confirmation.
     pub(crate) fn is_at_rest(&self) -> bool {
         let mut additions = self.addition.iter();
         self.election.is_at_rest() && additions.all(|addition| addition.election.is_at_rest())
     }
 
-    /// Whether commands run after the VIP's transitions.
+    /// Whether `notify` commands run after the VIP's transitions.
     pub fn has_notify(&self) -> bool {
         self.settings().has_notify
     }
@@ -600,13 +624,13 @@ impl VipInstance {
         self.election.hold().is_some()
     }
 
-    /// The holder, also this node, if one is known that may be alive.
+    /// The VIP's holder, if one is known that may be alive. That can be this node.
     pub(crate) fn holder(&self, context: &Context<'_>) -> Option<MemberId> {
         self.election.holder(&self.situation(context))
     }
 
-    /// Whether this node keeps the addresses although it doesn't hold the VIP, because all
-    /// candidates serve it.
+    /// Whether this node keeps the addresses even without holding the VIP, because it is eligible
+    /// and the VIP has `active = "all"`.
     pub fn keeps_addresses(&self) -> bool {
         self.settings().is_all_active
             && self.candidate.obstacle.is_none()
@@ -618,7 +642,8 @@ impl VipInstance {
         self.draining.is_some()
     }
 
-    /// The draining after a move. With `active = "all"` a candidate has none.
+    /// The draining, if it follows a move. `None` for a candidate with `active = "all"`, which
+    /// keeps the addresses all the time.
     fn draining_after_move(&self) -> Option<&Draining> {
         self.draining.as_ref().filter(|_| !self.keeps_addresses())
     }
@@ -634,23 +659,22 @@ impl VipInstance {
             .is_some_and(|draining| draining.awaits_first_count(now))
     }
 
-    /// This node's place in the ring.
+    /// This node's place in the ring of the nodes that have connections of the VIP.
     pub fn ring(&self) -> Ring {
         self.membership.ring
     }
 
-    /// How the guard spreads new connections, and which node it checks.
+    /// How the guard spreads new connections over the nodes, and whose test packets it expects.
     pub fn shares(&self) -> &Shares {
         &self.membership.shares
     }
 
-    /// The nodes that get new connections, this one included. Empty unless all candidates serve the
-    /// VIP.
+    /// The nodes that get new connections, this one included. Empty without `active = "all"`.
     pub fn serving_nodes(&self) -> &[MemberId] {
         &self.membership.serving
     }
 
-    /// Whether the packets that another node passes on don't arrive here.
+    /// Whether the test packets of the node that would pass packets to this one fail to arrive.
     fn misses_packets(&self) -> bool {
         self.shares().peer.is_some() && self.membership.is_reached == Some(false)
     }
@@ -666,7 +690,8 @@ impl VipInstance {
         vip.drains() && (self.membership.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
-    /// What another candidate does and this node can't. Such a node ranks last, and gets no share.
+    /// Why this node serves clients worse than another candidate; `None` if it doesn't. Such a node
+    /// ranks last, and gets no share of the clients.
     pub fn shortfall(&self) -> Option<Reason> {
         self.candidate.shortfall()
     }
@@ -707,20 +732,22 @@ impl VipInstance {
         self.candidate.path.failure
     }
 
-    /// Whether this node isn't eligible for a while, because it could not keep the addresses.
+    /// Whether this node is in hold-down: it isn't eligible for a while, because it could not keep
+    /// the addresses.
     pub fn is_held_down(&self, now: Time) -> bool {
         self.candidate.hold_down_at(now).is_some()
     }
 
-    /// Whether no other node waits for this node's advertisements: it neither holds nor claims the
-    /// VIP. A ring of all nodes needs to know soon that one of them is dead.
+    /// Whether this node may advertise less often, because no other node waits for it: it neither
+    /// holds nor claims the VIP. A node that serves with `active = "all"` isn't passive, because
+    /// the others have to notice its death soon.
     pub(crate) fn is_passive(&self) -> bool {
         self.state() != VipState::Active
             && !self.election.is_attempting()
             && !(self.settings().is_all_active && self.is_draining())
     }
 
-    /// This node's part of an advertisement.
+    /// This VIP's entry in this node's advertisement.
     pub(crate) fn advertisement(&self, context: &Context<'_>) -> VipAdvertisement {
         let own = &self.candidate;
         let rank = self.candidate.rank(context);
@@ -793,8 +820,8 @@ impl VipInstance {
         )
     }
 
-    /// Until when [`update`](Self::update) can be skipped, apart from news and the deadline. `now`
-    /// if the state isn't stable.
+    /// Until when rounds may skip [`update`](Self::update) unless an input or the deadline wakes
+    /// the VIP. That is `now` if its state isn't stable.
     pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(self.state())
@@ -805,7 +832,7 @@ impl VipInstance {
         if !is_stable {
             context.now
         } else if self.settings().is_all_active || self.settings().is_routed {
-            // Its route and its draining are renewed at each interval.
+            // Such a VIP is decided at each interval, which renews its route and its draining.
             context.now + context.node.timing.interval.min(LONGEST_SLEEP) / 2
         } else {
             context.now + LONGEST_REST

@@ -34,21 +34,25 @@ use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
 use crate::node::Context;
 
-/// After this many of its intervals of silence, the others doubt that a member is alive.
+/// When a member of the ring has been silent for this many of its intervals, the ring is *in
+/// doubt*: the other nodes stop resetting unknown connections, which may be that member's.
 const DOUBT_INTERVALS: u32 = 2;
-/// After this many, the ring goes past it. One interval later than the doubt, so that all nodes
-/// doubt by then.
+/// When a member of the ring has been silent for this many of its intervals, the other nodes stop
+/// passing packets to it. That is one interval after [`DOUBT_INTERVALS`], so that by then no node
+/// resets its connections.
 const SKIP_INTERVALS: u32 = 3;
-/// The connections of a silent member aren't reset for this time, or for its `hang_timeout`, and
-/// for a second more.
+/// The connections of a silent member of the ring aren't reset for `SHORTEST_TIMEOUT` or its
+/// `hang_timeout`, whichever is longer, plus `LATE_RETURN`. It may still return.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(3);
 const LATE_RETURN: Duration = Duration::from_secs(1);
-/// A node serves after it has been in the ring for this many intervals, so that the others know it.
+/// With `active = "all"`, a node gets new connections only after it has been in the ring for this
+/// many intervals, so that all other nodes know of it.
 const JOIN_INTERVALS: u32 = 2;
-/// The pause before a candidate asks again for addresses that its kernel has refused.
+/// With `active = "all"`, how long a candidate waits before it asks the guard again for addresses
+/// that the kernel has refused.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// This node's place in the ring of one VIP.
+/// This node's state in the ring of one VIP: the chain of the nodes that have its connections.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Membership {
@@ -56,35 +60,36 @@ pub(crate) struct Membership {
     joined_at: Option<Time>,
     /// This node gets new connections. Only with `active = "all"`.
     pub(super) serves: bool,
-    /// The kernel refuses the rules that pass packets on.
+    /// The kernel refuses the firewall rules that pass packets on to the next node.
     pub(crate) is_refused: bool,
-    /// Whether the packets that [`Shares::peer`] passes on arrive here. `None` before the first
-    /// result.
+    /// Whether the test packets of [`Shares::peer`], the node that would pass packets to this one,
+    /// arrive here. `None` before the first result.
     pub(crate) is_reached: Option<bool>,
-    /// Until when the guard announces the route.
+    /// With `announce = "route"`: until when the guard keeps the VIP's route announced.
     pub(crate) routed_until: Option<Time>,
-    /// The holder before this node is silent, and may return.
+    /// This node has taken the VIP from a holder that fell silent, and that may still return.
     #[serde(skip)]
     pub(super) awaits_holder: bool,
-    /// The other members.
+    /// The MAC addresses of the other nodes in the ring.
     others: Vec<Mac>,
     #[serde(skip)]
     pub(crate) ring: Ring,
     #[serde(skip)]
     pub(crate) shares: Shares,
-    /// The nodes with a share, this one included.
+    /// The nodes that get a share of the new connections, this one included.
     #[serde(skip)]
     pub(super) serving: Vec<MemberId>,
     #[serde(skip)]
     doubts_until: Time,
-    /// When this node asked the guard for the addresses, as a candidate that doesn't hold the VIP.
+    /// When this node last asked the guard for the addresses, as a candidate of a VIP with `active
+    /// = "all"` that it doesn't hold.
     #[serde(skip)]
     requested_at: Option<Time>,
     #[serde(skip)]
     pub(super) deadline: Option<Time>,
 }
 
-/// What the election says about this node.
+/// What the ring needs to know of this node's election and policy.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Role {
     pub(super) mac: Mac,
@@ -97,20 +102,22 @@ pub(super) struct Role {
     pub(super) is_candidate: bool,
     /// Another candidate serves clients better.
     pub(super) is_worse: bool,
-    /// That may be so. This node keeps its share, but gets no new one.
+    /// This node may be worse than another, or isn't measured yet. It keeps its share of the
+    /// clients if it has one, but doesn't get one.
     pub(super) is_doubted: bool,
-    /// See [`VipAdvertisement::failed_checks`].
+    /// How many tracked checks don't pass on this node; see [`VipAdvertisement::failed_checks`].
     pub(super) failed_checks: u8,
 }
 
 impl Membership {
-    /// Whether connections can continue on this node while another one holds the VIP. If the check
-    /// has no result yet, a later failure ends the draining.
+    /// Whether the ring works, so that connections can continue on this node while another one
+    /// holds the VIP. Without a result of the test packets that is assumed; a later failure ends
+    /// the draining.
     pub(super) fn works(&self) -> bool {
         !self.is_refused && self.is_reached != Some(false)
     }
     /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses
-    /// now.
+    /// now. If so, the request counts as made.
     pub(super) fn take_request(&mut self, role: Role, now: Time) -> bool {
         if role.holds || !role.is_candidate {
             self.requested_at = None;
@@ -126,7 +133,8 @@ impl Membership {
         is_due
     }
 
-    /// The other nodes may have gone past this one while it paused.
+    /// Puts the ring in doubt after a process pause, so that no unknown connection is reset for a
+    /// while. The other nodes may have taken this one out of their ring meanwhile.
     pub(crate) fn record_pause(&mut self, late: Duration, context: &Context<'_>) {
         let interval = context.node.timing.interval;
         if late >= interval && !self.others.is_empty() {
@@ -136,7 +144,8 @@ impl Membership {
         }
     }
 
-    /// Follows the advertisements, and adds the orders for the guard to `outputs`.
+    /// Derives the ring and the shares from the members' advertisements, and adds the orders for
+    /// the guard to `outputs`.
     pub(super) fn update(
         &mut self,
         vip: &VipSettings,
@@ -184,12 +193,14 @@ impl Membership {
             ..Shares::default()
         };
         if vip.is_all_active {
-            // With a route, the router spreads.
+            // With `announce = "route"` the router spreads the connections, so the guard gets no
+            // nodes.
             shares.nodes.extend(macs.filter(|_| !vip.is_routed));
             shares.nodes.sort_unstable();
             shares.steps = ring.steps;
         }
-        // A new daemon continues with the result of the old one.
+        // Forget the result of the test packets when their sender changes. After an upgrade no
+        // earlier sender is known, so the old daemon's result stays.
         if self
             .shares
             .peer
@@ -204,7 +215,8 @@ impl Membership {
         self.update_route(vip, context, outputs);
     }
 
-    /// The other members, and those whose silence has begun recently.
+    /// The other nodes of the ring, including those that have fallen silent recently and may
+    /// return.
     fn others<'a>(&mut self, vip: VipId, role: Role, context: &Context<'a>) -> Vec<Other<'a>> {
         let now = context.now;
         let members = context.members;
@@ -223,14 +235,16 @@ impl Membership {
             let timeout = advertisement.hang_timeout.max(SHORTEST_TIMEOUT) + LATE_RETURN;
             let doubt_after = advertisement.interval * DOUBT_INTERVALS;
             let skip_after = advertisement.interval * SKIP_INTERVALS;
-            // A holder that has advertised since this one's takeover is a second one, and will
-            // drain its connections.
+            // Whether this node has replaced that member as the holder because it fell silent. One
+            // that has advertised since the takeover is a second holder instead, and will drain its
+            // connections.
             let is_replaced = role.holds
                 && !vip.in_ring
                 && role
                     .held_since
                     .is_none_or(|since| member.advertised_at() < since);
-            // A pause can begin just before an advertisement, and end just after one.
+            // Wait two intervals longer than `hang_timeout` for a replaced holder. Its pause can
+            // begin just before one advertisement is due, and end just after another.
             let silence = if is_replaced {
                 advertisement.hang_timeout + doubt_after
             } else {
@@ -246,8 +260,9 @@ impl Membership {
                 seen_at = seen_at.max(last_seen_by_others(id, context));
             }
             if is_replaced && now >= seen_at + doubt_after {
-                // After its return the old holder may need a moment to get the VIP back. The ring
-                // doesn't find those of its connections that have no socket, such as Docker's.
+                // Keep the ring in doubt until a returning holder could have got the VIP back.
+                // Passing packets on doesn't save those of its connections that have no socket,
+                // such as Docker's, so they must not be reset meanwhile.
                 self.doubts_until = self.doubts_until.max(now + context.node.timing.failback());
             }
             let times = [seen_at + doubt_after, seen_at + skip_after, given_up_at];
@@ -264,14 +279,16 @@ impl Membership {
 
     fn ring_with(&mut self, own: Mac, others: &[Other<'_>], context: &Context<'_>) -> Ring {
         let now = context.now;
-        // A silent node that is in no other's way stays. Perhaps only its daemon is late.
+        // Skip silent nodes only if another node remains. If all are silent, they are in the way of
+        // no other node, and stay in the ring: perhaps only their daemons are late.
         let skips = others.iter().any(|other| !other.is_skipped);
         let members = others.iter().filter(|other| !(skips && other.is_skipped));
         let macs: Vec<Mac> = members
             .map(|other| other.vip.mac)
             .filter(|mac| *mac != own)
             .collect();
-        // Other nodes may not know a new member yet.
+        // A node has joined the ring, and others may not know it yet. So stay in doubt for an
+        // interval.
         if macs.iter().any(|mac| !self.others.contains(mac)) {
             self.doubts_until = self.doubts_until.max(now + context.node.timing.interval);
         }
@@ -325,7 +342,8 @@ impl Membership {
         }
         let known_at = joined_at + node.timing.interval * JOIN_INTERVALS;
         self.wake_at(Some(known_at).filter(|at| now < *at));
-        // A former holder has had no check.
+        // A former holder has had no test of the spread packets yet. It keeps serving until there
+        // is a result.
         let is_reached = !vip.checks_spreading || self.is_reached.unwrap_or(self.serves);
         now >= known_at
             && is_reached
@@ -337,8 +355,8 @@ impl Membership {
                 .is_none_or(|quorum| quorum.count_present(members, now) >= quorum.voters().needed())
     }
 
-    /// The guard announces the route only for as long as a hold lasts, so the route of a hung
-    /// daemon ends.
+    /// Renews or withdraws the route of a node that serves a routed VIP. Each order lasts only as
+    /// long as a hold would, so that the route of a hung daemon ends.
     fn update_route(
         &mut self,
         vip: &VipSettings,
@@ -372,22 +390,25 @@ struct Other<'a> {
     is_skipped: bool,
 }
 
-/// See [`Shares::peer`]: the holder, or on the holder its likely successor. A silent node would
-/// fail the check although it may only pause.
+/// The node whose test packets this one expects; see [`Shares::peer`]. That is the holder, or on
+/// the holder its likely successor. Only alive nodes count: a silent one would fail the test
+/// although it may only pause.
 fn peer(
     vip: &VipSettings,
     role: Role,
     holder: Option<MemberId>,
     context: &Context<'_>,
 ) -> Option<Mac> {
-    // A backup sends nothing from the VIP's address, because some switches learn from such packets.
+    // Only a node that has the addresses runs the test. A plain backup must send nothing from the
+    // VIP's address, because some switches learn from such packets.
     let is_checked = if vip.is_all_active {
         vip.checks_spreading && role.is_draining && !role.holds
     } else {
         vip.drains() && (role.holds || role.is_draining)
     };
     let is_peer = |(id, member, other): &Advertising<'_>| {
-        // A drained node counts, so that the result doesn't vanish with a move.
+        // A node that an operator has drained still counts as the peer, so that the test's result
+        // doesn't vanish with a move.
         let is_working = matches!(other.obstacle, None | Some(Cause::Drain));
         member.is_alive(context.now) && is_working && (role.holds || Some(*id) == holder)
     };
@@ -398,8 +419,8 @@ fn peer(
     best.map(|(.., vip)| vip.mac)
 }
 
-/// When any member last received an advertisement of `id`. A few lost datagrams on one way then
-/// change no ring.
+/// When any member last received an advertisement of `id`. With that time, a few lost datagrams
+/// between two nodes don't change the ring.
 fn last_seen_by_others(id: MemberId, context: &Context<'_>) -> Time {
     let receipts = context
         .members

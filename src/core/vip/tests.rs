@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const STEP: Duration = Duration::from_micros(500);
 const ME: MemberId = MemberId(1);
 const OTHER: MemberId = MemberId(2);
-/// This node's link-layer address, between a lower and a higher one.
+/// This node's MAC address, between a lower and a higher one.
 const MAC: Mac = Mac([2, 0, 0, 0, 0, 2]);
 const LOWER_MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 const HIGHER_MAC: Mac = Mac([2, 0, 0, 0, 0, 3]);
@@ -29,7 +29,8 @@ fn address(member: MemberId) -> IpAddr {
 struct Node {
     core: Core,
     now: Time,
-    /// The VIP on the other node, which advertises it at every interval; `None` if it is silent.
+    /// The other node's entry for the VIP, which it advertises at every interval; `None` if it is
+    /// silent.
     other: Option<VipAdvertisement>,
     sequence: u64,
     /// The machines that probe the address whenever this node does.
@@ -190,7 +191,7 @@ impl Node {
         }
     }
 
-    /// How long it takes until this node holds the VIP. It may take 10 s.
+    /// Runs until this node holds the VIP, for 10 s at most, and returns the time that has passed.
     fn time_until_active(&mut self) -> Duration {
         let start = self.now;
         while self.state() != VipState::Active && self.now.since(start) < Duration::from_secs(10) {
@@ -469,8 +470,8 @@ fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
     );
 }
 
-/// Without the measured packet loss it would need many more probes, and a worse candidate would be
-/// faster.
+/// An upgrade passes the measured packet loss on. Without it the new daemon would need many more
+/// probes, and a worse candidate would be faster.
 #[test]
 fn a_new_daemon_replaces_a_silent_holder_as_fast_as_the_old_one() {
     let time = |is_replaced: bool| {
