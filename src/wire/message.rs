@@ -93,7 +93,7 @@ struct Entry {
     path: Verdict,
     path_failure: Option<PathFailure>,
     /// The number of a [`Cause`].
-    obstacle: Option<u8>,
+    ineligibility: Option<u8>,
     /// The number of a [`Reason`], as in `objection`.
     restraint: Option<u8>,
     objection: Option<(MemberId, u8, u16)>,
@@ -139,7 +139,7 @@ impl Entry {
             draining_connections: vip.draining_connections,
             path: vip.path,
             path_failure: vip.path_failure,
-            obstacle: vip.obstacle.map(|cause| cause as u8),
+            ineligibility: vip.ineligibility.map(|cause| cause as u8),
             restraint: vip.restraint.map(|reason| reason as u8),
             objection: vip.objection.map(|objection| {
                 (
@@ -195,7 +195,7 @@ impl Entry {
             reaches_gateway: has_gateway.then_some(gateway_answers),
             path: self.path,
             path_failure: self.path_failure,
-            obstacle: self.obstacle.map(cause),
+            ineligibility: self.ineligibility.map(cause),
             restraint: self.restraint.map(reason),
             objection: self
                 .objection
@@ -284,7 +284,7 @@ mod tests {
                 failed_checks: 0,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
-                obstacle: Some(Cause::LinkDown),
+                ineligibility: Some(Cause::LinkDown),
                 objection: Some(Objection {
                     candidate: MemberId(9),
                     reason: Reason::FailbackDelayed,
@@ -338,7 +338,7 @@ mod tests {
                     serves: false,
                     path: Verdict::Unknown,
                     path_failure: None,
-                    obstacle: None,
+                    ineligibility: None,
                     objection: None,
                     ..advertisement().vips[0]
                 }],

@@ -375,7 +375,7 @@ impl Core {
             return;
         };
         let any_link =
-            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
+            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().ineligibility().is_none());
         let had_link = any_link(&self.vips);
         let before = self.vips[index].link();
         self.vips[index].candidate.link = Some(state);
@@ -389,7 +389,7 @@ impl Core {
             // This link has just returned, and the node may not reach its backends yet. That needs
             // no note during a round of health checks, because the node isn't ready then anyway: it
             // has just started, or all its links have returned together.
-            if before.obstacle().is_some() && services.is_round_complete() {
+            if before.ineligibility().is_some() && services.is_round_complete() {
                 self.vips[index].candidate.reach.suspect_loss(now);
             }
             // The node stays ready, so that the VIPs on other interfaces don't move. Check the
@@ -708,8 +708,8 @@ impl Core {
     }
 
     /// Why this node is no candidate for a VIP; `None` if it is one.
-    pub fn obstacle_to(&self, vip: VipId) -> Option<Cause> {
-        self.vip(vip)?.candidate.obstacle
+    pub fn ineligibility(&self, vip: VipId) -> Option<Cause> {
+        self.vip(vip)?.candidate.ineligibility
     }
 
     /// Whether this node's interface can have only the IPv4 or only the IPv6 addresses of a VIP.

@@ -228,7 +228,7 @@ impl Runs {
         }
         let take = |time: &mut Option<Time>| time.take_if(|at| now >= *at).is_some();
         let (cause, is_after_failure) = if take(&mut self.fault_at) {
-            (core.obstacle_to(id).unwrap_or(Cause::Ineligible), false)
+            (core.ineligibility(id).unwrap_or(Cause::Ineligible), false)
         } else if take(&mut self.after_conflict) {
             (Cause::Conflict, false)
         } else if take(&mut self.after_failure.due_at) {

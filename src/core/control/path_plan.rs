@@ -216,7 +216,7 @@ impl Planner<'_> {
         // A node that is ineligible for another reason has a fault of its own, such as a lost link,
         // which would fail its checks.
         let is_working = matches!(
-            vip.candidate.obstacle,
+            vip.candidate.ineligibility,
             None | Some(Cause::Drain | Cause::Ineligible)
         );
         let id = vip
@@ -247,7 +247,7 @@ impl Planner<'_> {
             .candidates(vip.id(), self.context.now)
             .filter(|(.., vip)| !vip.in_ring);
         let own = vip.candidate.rank(self.context);
-        match vip.candidate.obstacle {
+        match vip.candidate.ineligibility {
             None if !vip.is_draining() => {
                 able.filter(|other| Rank::of(other) > own).count() < CHECKING_NODES
             }

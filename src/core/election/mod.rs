@@ -144,7 +144,7 @@ impl Election {
             self.last_holder = situation.holder().or(self.last_holder);
         }
         self.deadline = None;
-        match (std::mem::take(&mut self.state), situation.own.obstacle) {
+        match (std::mem::take(&mut self.state), situation.own.ineligibility) {
             (Initialize, Some(_)) => {}
             (Initialize, None) => {
                 self.state = self.seek(None, None, situation);
@@ -431,7 +431,7 @@ impl Election {
             Holding { .. } => {
                 // If another program has removed an address, this node names itself as the
                 // successor, and so adds the address again at once.
-                let stays = cause == Cause::AddressRemoved && situation.own.obstacle.is_none();
+                let stays = cause == Cause::AddressRemoved && situation.own.ineligibility.is_none();
                 self.resign(stays.then_some(situation.me), cause, situation);
             }
             Acquiring { .. } => self.give_up(situation.now),
@@ -442,7 +442,7 @@ impl Election {
     fn resign(&mut self, successor: Option<MemberId>, cause: Cause, situation: &Situation<'_>) {
         self.actions.push(Action::Resign(successor));
         self.unacknowledged = successor.map(|id| (id, situation.now));
-        self.state = match situation.own.obstacle {
+        self.state = match situation.own.ineligibility {
             Some(_) => Initialize,
             // Without a successor, a machine outside the cluster may have taken the address. So
             // don't start a vacancy after a resignation, which would ignore that machine's replies

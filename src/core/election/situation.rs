@@ -36,7 +36,7 @@ pub(crate) struct Situation<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Own {
     /// Why this node isn't eligible; `None` if it is.
-    pub(crate) obstacle: Option<Cause>,
+    pub(crate) ineligibility: Option<Cause>,
     /// False while this node has no running guard, or leaves a vacant VIP to a better node that is
     /// still starting.
     pub(crate) wants_vip: bool,

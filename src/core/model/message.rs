@@ -238,7 +238,7 @@ pub struct VipAdvertisement {
     /// they are counted. This and the following fields are only shown to operators.
     pub draining_connections: Option<u32>,
     /// Why the node isn't eligible for the VIP; `None` if it is.
-    pub obstacle: Option<Cause>,
+    pub ineligibility: Option<Cause>,
     /// Set by a holder that keeps the VIP although a better node asks for it: that node, and why.
     pub objection: Option<Objection>,
 }

@@ -165,12 +165,12 @@ impl NodeState {
             backends_failed: services.has_failed_backend(),
         };
         let was_ready = self.is_ready();
-        let obstacle = self.readiness.obstacle();
+        let ineligibility = self.readiness.ineligibility();
         if self.readiness.update(&facts, now) {
             self.services.start_round(effects);
         }
         effects.revision += u64::from(was_ready != self.is_ready());
-        effects.wakes_all_vips |= obstacle != self.readiness.obstacle();
+        effects.wakes_all_vips |= ineligibility != self.readiness.ineligibility();
         let can_vote = self.votes_from().is_some_and(|at| now >= at);
         if std::mem::replace(&mut self.can_vote, can_vote) != can_vote {
             effects.publish_node_change();
@@ -245,7 +245,7 @@ impl NodeState {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.readiness.obstacle().is_none() && self.stop.is_none()
+        self.readiness.ineligibility().is_none() && self.stop.is_none()
     }
 
     /// Whether the fence blocks this node's VIPs, because the node has sent no beacon (multicast

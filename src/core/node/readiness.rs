@@ -170,7 +170,7 @@ impl Readiness {
     }
 
     /// Why this node may not hold VIPs; `None` if it may.
-    pub(crate) fn obstacle(&self) -> Option<Cause> {
+    pub(crate) fn ineligibility(&self) -> Option<Cause> {
         if self.isolated {
             Some(Cause::Isolated)
         } else if self.ready {
@@ -262,9 +262,13 @@ mod tests {
         ] {
             let mut readiness = node(1, Duration::ZERO);
             readiness.update(&facts, at(10));
-            assert_eq!(readiness.obstacle(), Some(Cause::Ineligible), "{facts:?}");
+            assert_eq!(
+                readiness.ineligibility(),
+                Some(Cause::Ineligible),
+                "{facts:?}"
+            );
             readiness.update(&HEALTHY, at(20));
-            assert_eq!(readiness.obstacle(), None);
+            assert_eq!(readiness.ineligibility(), None);
         }
     }
 
@@ -277,10 +281,10 @@ mod tests {
             };
             let mut readiness = node(expected_peers, Duration::ZERO);
             readiness.update(&alone, at(999));
-            assert!(readiness.obstacle().is_some());
+            assert!(readiness.ineligibility().is_some());
             assert_eq!(readiness.deadline(), Some(at(1000)));
             readiness.update(&alone, at(1000));
-            assert_eq!(readiness.obstacle(), None);
+            assert_eq!(readiness.ineligibility(), None);
         }
     }
 
@@ -294,9 +298,9 @@ mod tests {
             },
             at(10),
         );
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.update(&HEALTHY, at(20));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -309,15 +313,15 @@ mod tests {
             },
             at(10),
         );
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.update(&HEALTHY, at(20));
         assert!(
-            readiness.obstacle().is_some(),
+            readiness.ineligibility().is_some(),
             "the new peer has the cluster's state"
         );
         readiness.set_synced();
         readiness.update(&HEALTHY, at(30));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -331,14 +335,18 @@ mod tests {
             ..HEALTHY
         };
         readiness.update(&no_peers, at(1000));
-        assert_eq!(readiness.obstacle(), None, "the peers alone may have died");
+        assert_eq!(
+            readiness.ineligibility(),
+            None,
+            "the peers alone may have died"
+        );
         let isolated = Facts {
             backends_reached: false,
             backends_failed: true,
             ..no_peers
         };
         assert!(readiness.update(&isolated, at(6000)));
-        assert_eq!(readiness.obstacle(), Some(Cause::Isolated));
+        assert_eq!(readiness.ineligibility(), Some(Cause::Isolated));
         readiness.update(
             &Facts {
                 round_complete: false,
@@ -347,12 +355,12 @@ mod tests {
             at(7000),
         );
         assert_eq!(
-            readiness.obstacle(),
+            readiness.ineligibility(),
             Some(Cause::Ineligible),
             "the new round is not complete"
         );
         readiness.update(&HEALTHY, at(8000));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -401,7 +409,7 @@ mod tests {
             },
             at(20_000),
         );
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -416,7 +424,7 @@ mod tests {
             ..HEALTHY
         };
         assert!(!readiness.update(&facts, at(1000)));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -424,16 +432,16 @@ mod tests {
         let timeout = Duration::from_secs(2);
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.set_synced();
         readiness.update(&HEALTHY, at(200));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
 
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert_eq!(readiness.deadline(), Some(at(2000)));
         readiness.update(&HEALTHY, at(2000));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -445,17 +453,17 @@ mod tests {
         };
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.update(&gone, at(200));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
 
         let mut readiness = node(2, timeout);
         readiness.update(&gone, at(1500));
         assert!(
-            readiness.obstacle().is_some(),
+            readiness.ineligibility().is_some(),
             "the second peer may be alive"
         );
         readiness.update(&gone, at(2000));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 }

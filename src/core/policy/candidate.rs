@@ -44,7 +44,7 @@ pub(crate) struct Candidate {
 
     // The following fields are derived by `update`.
     /// Why this node isn't eligible; `None` if it is.
-    pub(crate) obstacle: Option<Cause>,
+    pub(crate) ineligibility: Option<Cause>,
     /// The effective priority, and whether everything tracked with weight 0 is healthy.
     pub(crate) candidacy: Candidacy,
     /// Another node's effective priority has to be higher than this to get the VIP from this node.
@@ -88,7 +88,7 @@ pub(crate) struct Candidate {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Group {
     /// This node isn't eligible for one of the group's VIPs.
-    pub(super) has_obstacle: bool,
+    pub(super) has_ineligible_vip: bool,
     /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
     /// The node that holds the group's first VIP, its leader.
@@ -113,7 +113,7 @@ impl Candidate {
     pub(crate) fn new(settings: VipSettings) -> Self {
         Self {
             settings,
-            obstacle: Some(Cause::Ineligible),
+            ineligibility: Some(Cause::Ineligible),
             candidacy: Candidacy {
                 effective_priority: LOWEST_PRIORITY,
                 eligible: false,
@@ -240,7 +240,7 @@ impl Candidate {
         );
         self.update_priority(term.is_some(), context);
         self.peak_priority = self.peak_priority.max(self.priority());
-        self.update_obstacle(context);
+        self.update_eligibility(context);
         self.restraint = match state {
             _ if self.priority() == ADDRESS_OWNER => None,
             VipState::Active => self.restraint_in_conflict(context),
@@ -342,17 +342,17 @@ impl Candidate {
 
     /// Derives why this node isn't eligible, if it isn't. It uses the results of tracked services
     /// and checks from the last [`update`](Self::update).
-    pub(crate) fn update_obstacle(&mut self, context: &Context<'_>) {
-        self.obstacle = self
-            .host_obstacle(context)
+    pub(crate) fn update_eligibility(&mut self, context: &Context<'_>) {
+        self.ineligibility = self
+            .host_ineligibility(context)
             .or((!self.candidacy.eligible).then_some(Cause::Ineligible))
             .or(self.hold_down_at(context.now).map(|(_, cause)| cause))
-            .or(self.group.has_obstacle.then_some(Cause::Group));
+            .or(self.group.has_ineligible_vip.then_some(Cause::Group));
     }
 
     /// Why the node or its interface can't have the VIP, apart from tracked services and checks.
     /// The first reason that applies counts.
-    pub(super) fn host_obstacle(&self, context: &Context<'_>) -> Option<Cause> {
+    pub(super) fn host_ineligibility(&self, context: &Context<'_>) -> Option<Cause> {
         let node = context.node;
         let link = self.link.unwrap_or_default();
         if node.settings.witness || node.is_unlisted() {
@@ -361,7 +361,7 @@ impl Candidate {
             Some(Cause::Shutdown)
         } else if node.admin_state != AdminState::Ready {
             Some(Cause::Drain)
-        } else if let Some(cause) = link.obstacle() {
+        } else if let Some(cause) = link.ineligibility() {
             Some(cause)
         } else if link == LinkState::Partial && self.can_another_have_all(context) {
             // This node can have only some of the addresses, and another node can have all. If none
@@ -372,7 +372,7 @@ impl Candidate {
         } else {
             // The remaining reasons: the node is starting, doesn't listen, is checking its backends
             // again, or has lost all peers and backends.
-            node.readiness.obstacle()
+            node.readiness.ineligibility()
         }
     }
 
@@ -454,7 +454,7 @@ impl Candidate {
     pub(crate) fn own(&self, context: &Context<'_>) -> Own {
         let rank = self.rank(context);
         Own {
-            obstacle: self.obstacle,
+            ineligibility: self.ineligibility,
             wants_vip: context.node.guard_runs && !self.waits_for_starting_node(rank, context),
             rank,
             preempts: self.restraint.is_none(),

@@ -45,7 +45,7 @@ pub(crate) fn decide(
         rebalance_target,
         context,
     };
-    if let Some(cause) = own.obstacle {
+    if let Some(cause) = own.ineligibility {
         let successor = choice
             .best(|other| choice.unready(other).is_none())
             .or_else(|| choice.best(|other| !choice.lacks_majority(other)));

@@ -23,8 +23,8 @@ pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Co
         let group = groups.entry(vip.settings.leader).or_default();
         // A VIP that a reload has just added has no state of its interface yet. That must not make
         // the node ineligible for the rest of the group.
-        let has_obstacle = vip.link.is_some() && vip.host_obstacle(context).is_some();
-        group.has_obstacle |= has_obstacle || vip.hold_down_at(context.now).is_some();
+        let has_ineligible_vip = vip.link.is_some() && vip.host_ineligibility(context).is_some();
+        group.has_ineligible_vip |= has_ineligible_vip || vip.hold_down_at(context.now).is_some();
         group.is_partial |= vip.link == Some(LinkState::Partial);
         if !vip.follows_leader() {
             group.holder = *holder;

@@ -25,7 +25,7 @@ pub(crate) struct Addition {
     pub(super) addresses: Arc<[IpAddr]>,
     pub(crate) election: Election,
     /// Why the kernel can't have the added addresses; `None` if it can.
-    obstacle: Option<Cause>,
+    ineligibility: Option<Cause>,
     /// The guard has removed the addresses, and their votes are not returned yet.
     has_released: bool,
 }
@@ -35,7 +35,7 @@ impl Addition {
         Self {
             addresses,
             election: Election::default(),
-            obstacle: None,
+            ineligibility: None,
             has_released: false,
         }
     }
@@ -49,7 +49,9 @@ impl Addition {
         outputs: &mut Vec<Output>,
     ) -> bool {
         let mut situation = self.situation(of_vip);
-        situation.own.obstacle = self.obstacle.or((!holds_vip).then_some(Cause::Ineligible));
+        situation.own.ineligibility = self
+            .ineligibility
+            .or((!holds_vip).then_some(Cause::Ineligible));
         self.election.update(&situation);
         if !holds_vip && self.election.hold().is_some() {
             self.election.release(None, Cause::Ineligible, of_vip.now);
@@ -70,7 +72,7 @@ impl Addition {
         let situation = self.situation(of_vip);
         let election = &mut self.election;
         match report {
-            VipReport::Link { state, .. } => self.obstacle = state.obstacle(),
+            VipReport::Link { state, .. } => self.ineligibility = state.ineligibility(),
             VipReport::Probed {
                 requested_at,
                 competitors,
@@ -92,7 +94,7 @@ impl Addition {
             VipReport::Refused => {
                 // Stay ineligible until the state of the interface is reported again. The next
                 // guard does that at its start, so the attempt is repeated then.
-                self.obstacle = Some(Cause::AddressRefused);
+                self.ineligibility = Some(Cause::AddressRefused);
                 election.hold_ended(Cause::AddressRefused, &situation);
             }
             _ => {}

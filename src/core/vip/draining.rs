@@ -66,7 +66,7 @@ pub(super) struct Draining {
 pub(super) struct Facts<'a> {
     pub(super) vip: &'a VipSettings,
     /// Why this node isn't eligible.
-    pub(super) obstacle: Option<Cause>,
+    pub(super) ineligibility: Option<Cause>,
     /// The other node that holds the VIP.
     pub(super) holder: Option<MemberId>,
     pub(super) ring_works: bool,
@@ -91,14 +91,14 @@ impl Draining {
         }
     }
 
-    /// The draining after a release that was not planned, if it needs one. `obstacle` is why this
-    /// node isn't eligible.
+    /// The draining after a release that was not planned, if it needs one. `ineligibility` is why
+    /// this node isn't eligible.
     pub(super) fn unplanned(
         vip: &VipSettings,
-        obstacle: Option<Cause>,
+        ineligibility: Option<Cause>,
         context: &Context<'_>,
     ) -> Option<Self> {
-        let time = match obstacle? {
+        let time = match ineligibility? {
             // The network may return within `hang_timeout`, and the connections could then
             // continue.
             cause if cause.is_network_fault() => context.node.timing.hang_timeout,
@@ -164,12 +164,12 @@ impl Draining {
     ) -> bool {
         let Facts {
             vip,
-            obstacle,
+            ineligibility,
             holder,
             ..
         } = facts;
         let now = context.now;
-        let lacks_network = obstacle.is_some_and(Cause::is_network_fault);
+        let lacks_network = ineligibility.is_some_and(Cause::is_network_fault);
         if lacks_network && now.since(self.since) < context.node.timing.hang_timeout {
             self.paused_until = now + context.node.timing.failback();
         }

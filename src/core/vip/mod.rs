@@ -343,7 +343,8 @@ impl VipInstance {
             self.draining
                 .get_or_insert_with(|| Draining::new(context.now));
         } else if self.state() == VipState::Active && !self.is_draining() {
-            self.draining = Draining::unplanned(self.settings(), self.candidate.obstacle, context);
+            self.draining =
+                Draining::unplanned(self.settings(), self.candidate.ineligibility, context);
         }
         self.order(VipOrder::Release {
             drain: self.is_draining(),
@@ -391,7 +392,7 @@ impl VipInstance {
         };
         let facts = Facts {
             vip: &self.candidate.settings,
-            obstacle: self.candidate.obstacle,
+            ineligibility: self.candidate.ineligibility,
             holder,
             ring_works: self.membership.works(),
         };
@@ -468,7 +469,7 @@ impl VipInstance {
         self.candidate.record_lost_addresses(cause, context.now);
         // Update the eligibility first. The cause of the loss, such as a link that went down, may
         // have been reported since the last decision.
-        self.candidate.update_obstacle(context);
+        self.candidate.update_eligibility(context);
         self.in_election(context, |election, situation| {
             election.hold_ended(cause, situation);
         });
@@ -633,7 +634,7 @@ impl VipInstance {
     /// and the VIP has `active = "all"`.
     pub fn keeps_addresses(&self) -> bool {
         self.settings().is_all_active
-            && self.candidate.obstacle.is_none()
+            && self.candidate.ineligibility.is_none()
             && !self.membership.is_refused
     }
 
@@ -704,7 +705,7 @@ impl VipInstance {
             is_draining: self.is_draining(),
             is_worse: self.shortfall().is_some(),
             is_doubted: self.candidate.doubt(context).is_some(),
-            is_candidate: self.candidate.obstacle.is_none(),
+            is_candidate: self.candidate.ineligibility.is_none(),
             failed_checks: self.candidate.count_failed_checks(context),
         }
     }
@@ -783,7 +784,7 @@ impl VipInstance {
             serves: self.membership.serves,
             failed_checks: own.count_failed_checks(context),
             address_answered: self.election.is_address_answered(),
-            obstacle: own.obstacle,
+            ineligibility: own.ineligibility,
             objection: self.objection,
         }
     }

@@ -409,13 +409,13 @@ fn peer(
     let is_peer = |(id, member, other): &Advertising<'_>| {
         // A node that an operator has drained still counts as the peer, so that the test's result
         // doesn't vanish with a move.
-        let is_working = matches!(other.obstacle, None | Some(Cause::Drain));
+        let is_working = matches!(other.ineligibility, None | Some(Cause::Drain));
         member.is_alive(context.now) && is_working && (role.holds || Some(*id) == holder)
     };
     let others = is_checked.then(|| context.members.advertising(vip.id))?;
     let best = others
         .filter(is_peer)
-        .max_by_key(|other @ (.., vip)| (vip.obstacle.is_none(), Rank::of(other)));
+        .max_by_key(|other @ (.., vip)| (vip.ineligibility.is_none(), Rank::of(other)));
     best.map(|(.., vip)| vip.mac)
 }
 

@@ -224,7 +224,7 @@ impl Adoption {
                 "try again in a few seconds",
             );
         }
-        if core.obstacle_to(id).is_some() {
+        if core.ineligibility(id).is_some() {
             return refusal(
                 &format!("this node can't hold `{name}`"),
                 &format!("`chinthe explain {name}` shows why"),

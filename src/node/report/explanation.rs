@@ -244,11 +244,16 @@ impl Explainer<'_> {
             MemberState::Alive if self.is_unlisted(view.id) => {
                 "it is not in its `[cluster.nodes]`, and with a majority only those nodes hold a VIP".to_owned()
             }
-            MemberState::Alive => self.obstacle_text(view.advertised.obstacle?, vip, view),
+            MemberState::Alive => self.ineligibility_text(view.advertised.ineligibility?, vip, view),
         })
     }
 
-    fn obstacle_text(&self, cause: Cause, vip: &config::Vip, view: &CandidateView<'_>) -> String {
+    fn ineligibility_text(
+        &self,
+        cause: Cause,
+        vip: &config::Vip,
+        view: &CandidateView<'_>,
+    ) -> String {
         let interface = vip.interface.on(view.name).map_or("", String::as_str);
         match cause {
             Cause::Ineligible => self.unmet_condition(vip, view).unwrap_or_else(|| {

@@ -297,11 +297,11 @@ impl Search<'_> {
         let foreign_host = incidents
             .foreign_host(id, now)
             .filter(|mac| !core.members().is_member_mac(id, *mac));
-        let obstacle = core.obstacle_to(id);
+        let ineligibility = core.ineligibility(id);
         let fault = if core.is_partial(id) {
             Some(InterfaceFault::Partial)
         } else {
-            obstacle.and_then(interface_fault)
+            ineligibility.and_then(interface_fault)
         };
         let is_alone = core.members().alive_or_suspect(now).next().is_none();
         let pending = own
@@ -331,10 +331,12 @@ impl Search<'_> {
                 vip: vip(),
                 interface: interface(),
             }),
-            (obstacle == Some(Cause::ClientsUnreachable)).then(|| Problem::ClientsUnreachable {
-                vip: vip(),
-                interface: interface(),
-                is_alone,
+            (ineligibility == Some(Cause::ClientsUnreachable)).then(|| {
+                Problem::ClientsUnreachable {
+                    vip: vip(),
+                    interface: interface(),
+                    is_alone,
+                }
             }),
         ];
         self.found.extend(found.into_iter().flatten());
@@ -634,8 +636,8 @@ fn of_voter(quorum: &Quorum, other: &Member) -> Option<Problem> {
     }
 }
 
-fn interface_fault(obstacle: Cause) -> Option<InterfaceFault> {
-    match obstacle {
+fn interface_fault(ineligibility: Cause) -> Option<InterfaceFault> {
+    match ineligibility {
         Cause::LinkDown => Some(InterfaceFault::Down),
         Cause::WithoutAddress => Some(InterfaceFault::WithoutAddress),
         Cause::AddressRefused => Some(InterfaceFault::AddressRefused),
