@@ -95,7 +95,7 @@ struct Entry {
     /// The number of a [`Cause`].
     ineligibility: Option<u8>,
     /// The number of a [`Reason`], as in `objection`.
-    restraint: Option<u8>,
+    no_preempt_reason: Option<u8>,
     objection: Option<(MemberId, u8, u16)>,
     draining_connections: Option<u32>,
 }
@@ -140,7 +140,7 @@ impl Entry {
             path: vip.path,
             path_failure: vip.path_failure,
             ineligibility: vip.ineligibility.map(|cause| cause as u8),
-            restraint: vip.restraint.map(|reason| reason as u8),
+            no_preempt_reason: vip.no_preempt_reason.map(|reason| reason as u8),
             objection: vip.objection.map(|objection| {
                 (
                     objection.candidate,
@@ -196,7 +196,7 @@ impl Entry {
             path: self.path,
             path_failure: self.path_failure,
             ineligibility: self.ineligibility.map(cause),
-            restraint: self.restraint.map(reason),
+            no_preempt_reason: self.no_preempt_reason.map(reason),
             objection: self
                 .objection
                 .map(|(candidate, number, seconds)| Objection {
@@ -260,7 +260,7 @@ mod tests {
                 vip: VipId(42),
                 state: VipState::Active,
                 effective_priority: 103,
-                restraint: Some(Reason::PreemptDelay),
+                no_preempt_reason: Some(Reason::PreemptDelay),
                 position: 513,
                 term: 4,
                 mac: Mac([2, 0, 0, 0, 0, 1]),
@@ -330,7 +330,7 @@ mod tests {
                 vips: vec![VipAdvertisement {
                     reported_holder: None,
                     position: 0,
-                    restraint: None,
+                    no_preempt_reason: None,
                     backends_reached_ago: None,
                     neighbour: None,
                     in_ring: false,

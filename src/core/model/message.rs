@@ -209,7 +209,7 @@ pub struct VipAdvertisement {
 
     /// Why the node doesn't preempt, that is, doesn't ask a living holder of lower priority for the
     /// VIP. `None` if it preempts.
-    pub restraint: Option<Reason>,
+    pub no_preempt_reason: Option<Reason>,
     /// The node has just started, or is isolated. When a whole cluster starts, nodes of lower
     /// priority wait for such a node, so that the VIP doesn't move twice.
     pub starting: bool,
@@ -246,7 +246,7 @@ pub struct VipAdvertisement {
 impl VipAdvertisement {
     /// Whether the node replaces a living holder of lower priority.
     pub(crate) fn preempts(&self) -> bool {
-        self.restraint.is_none()
+        self.no_preempt_reason.is_none()
     }
 
     /// Whether the node may preempt a holder whose priority has not dropped. A node that has lost

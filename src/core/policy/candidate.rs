@@ -50,7 +50,7 @@ pub(crate) struct Candidate {
     /// Another node's effective priority has to be higher than this to get the VIP from this node.
     pub(super) priority_to_exceed: u8,
     /// Why this node doesn't replace a living holder of lower priority; `None` if it does.
-    pub(crate) restraint: Option<Reason>,
+    pub(crate) no_preempt_reason: Option<Reason>,
     /// Why this node serves clients worse than another candidate at this moment. That has its full
     /// effect only after it has lasted; see `comparison`.
     difference: Option<Reason>,
@@ -119,7 +119,7 @@ impl Candidate {
                 eligible: false,
             },
             priority_to_exceed: 0,
-            restraint: None,
+            no_preempt_reason: None,
             difference: None,
             comparison: Comparison::default(),
             has_had_holder: false,
@@ -241,11 +241,11 @@ impl Candidate {
         self.update_priority(term.is_some(), context);
         self.peak_priority = self.peak_priority.max(self.priority());
         self.update_eligibility(context);
-        self.restraint = match state {
+        self.no_preempt_reason = match state {
             _ if self.priority() == ADDRESS_OWNER => None,
-            VipState::Active => self.restraint_in_conflict(context),
+            VipState::Active => self.no_preempt_reason_in_conflict(context),
             VipState::Initialize | VipState::Backup => {
-                self.restraint(holder.map(|(id, ..)| id), context)
+                self.no_preempt_reason(holder.map(|(id, ..)| id), context)
             }
         };
         order
@@ -390,7 +390,7 @@ impl Candidate {
     }
 
     /// Why this backup doesn't preempt a living holder of lower priority; `None` if it does.
-    fn restraint(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
+    fn no_preempt_reason(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
         let Context { now, node, .. } = *context;
         let VipSettings {
             preempt_policy,
@@ -435,7 +435,7 @@ impl Candidate {
     ///
     /// The two holders decide by advertisements from before their contact. So this must not depend
     /// on the other one.
-    fn restraint_in_conflict(&self, context: &Context<'_>) -> Option<Reason> {
+    fn no_preempt_reason_in_conflict(&self, context: &Context<'_>) -> Option<Reason> {
         let policy = &self.settings.preempt_policy;
         if self.pinned_to() == Some(context.me) {
             None
@@ -457,7 +457,7 @@ impl Candidate {
             ineligibility: self.ineligibility,
             wants_vip: context.node.guard_runs && !self.waits_for_starting_node(rank, context),
             rank,
-            preempts: self.restraint.is_none(),
+            preempts: self.no_preempt_reason.is_none(),
             mac: self.mac,
             probe_method: self.settings.probe_method,
         }
@@ -592,8 +592,8 @@ impl Candidate {
     /// rounds may skip the VIP. That is not so for a backup that doesn't preempt yet, because most
     /// reasons for that end with time.
     pub(crate) fn is_stable(&self, state: VipState) -> bool {
-        let waits =
-            state == VipState::Backup && !matches!(self.restraint, None | Some(Reason::NoPreempt));
+        let waits = state == VipState::Backup
+            && !matches!(self.no_preempt_reason, None | Some(Reason::NoPreempt));
         !waits && self.reach.is_stable() && self.path.fails_since.is_none()
     }
 

@@ -279,12 +279,12 @@ pub(crate) fn reason_of(
         _ if holder_id == id => Reason::Holds,
         _ if holder.pinned => Reason::PinnedElsewhere,
         _ if vip.pinned => Reason::Pending,
-        _ if vip.is_worse => vip.restraint.unwrap_or(Reason::PathFailed),
+        _ if vip.is_worse => vip.no_preempt_reason.unwrap_or(Reason::PathFailed),
         _ if vip.path_failure.is_some() => Reason::PathFailed,
         (_, Ordering::Less) => Reason::LowerPriority,
         (_, Ordering::Equal) => Reason::EqualPriority,
-        (Some(_), Ordering::Greater) => vip.restraint.unwrap_or(Reason::NotFirst),
-        (None, Ordering::Greater) => vip.restraint.unwrap_or(Reason::Pending),
+        (Some(_), Ordering::Greater) => vip.no_preempt_reason.unwrap_or(Reason::NotFirst),
+        (None, Ordering::Greater) => vip.no_preempt_reason.unwrap_or(Reason::Pending),
     };
     (reason, 0)
 }

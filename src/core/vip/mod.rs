@@ -771,7 +771,7 @@ impl VipInstance {
             reaches_gateway: own.reaches_gateway,
             effective_priority: rank.effective_priority,
             position: rank.position,
-            restraint: own.restraint,
+            no_preempt_reason: own.no_preempt_reason,
             starting: context.node.readiness.is_starting(context.now),
             reached_backends: reach::count_reached_backends(self.settings(), context),
             backends_reached_ago: reach::backends_reached_ago(self.settings(), context),
@@ -805,7 +805,7 @@ impl VipInstance {
             ),
             (
                 candidate.candidacy,
-                candidate.restraint,
+                candidate.no_preempt_reason,
                 self.objection.map(|objection| objection.reason),
             ),
             (
