@@ -16,8 +16,8 @@ use strum::VariantArray;
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Advertisement, Cause, Holder, Mac, MemberId, Message, Objection, PathFailure, Reason, Verdict,
-    VipAdvertisement, VipId, VipState,
+    Advertisement, Cause, HandOverRefusal, Holder, Mac, MemberId, Message, PathFailure, Reason,
+    Verdict, VipAdvertisement, VipId, VipState,
 };
 
 const VERSION: u8 = 6;
@@ -94,9 +94,9 @@ struct Entry {
     path_failure: Option<PathFailure>,
     /// The number of a [`Cause`].
     ineligibility: Option<u8>,
-    /// The number of a [`Reason`], as in `objection`.
+    /// The number of a [`Reason`], as in `hand_over_refusal`.
     no_preempt_reason: Option<u8>,
-    objection: Option<(MemberId, u8, u16)>,
+    hand_over_refusal: Option<(MemberId, u8, u16)>,
     draining_connections: Option<u32>,
 }
 
@@ -141,11 +141,11 @@ impl Entry {
             path_failure: vip.path_failure,
             ineligibility: vip.ineligibility.map(|cause| cause as u8),
             no_preempt_reason: vip.no_preempt_reason.map(|reason| reason as u8),
-            objection: vip.objection.map(|objection| {
+            hand_over_refusal: vip.hand_over_refusal.map(|hand_over_refusal| {
                 (
-                    objection.candidate,
-                    objection.reason as u8,
-                    objection.seconds,
+                    hand_over_refusal.candidate,
+                    hand_over_refusal.reason as u8,
+                    hand_over_refusal.seconds,
                 )
             }),
         }
@@ -197,13 +197,13 @@ impl Entry {
             path_failure: self.path_failure,
             ineligibility: self.ineligibility.map(cause),
             no_preempt_reason: self.no_preempt_reason.map(reason),
-            objection: self
-                .objection
-                .map(|(candidate, number, seconds)| Objection {
+            hand_over_refusal: self.hand_over_refusal.map(|(candidate, number, seconds)| {
+                HandOverRefusal {
                     candidate,
                     reason: reason(number),
                     seconds,
-                }),
+                }
+            }),
             claims,
             in_ring,
             serves,
@@ -285,7 +285,7 @@ mod tests {
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
                 ineligibility: Some(Cause::LinkDown),
-                objection: Some(Objection {
+                hand_over_refusal: Some(HandOverRefusal {
                     candidate: MemberId(9),
                     reason: Reason::FailbackDelayed,
                     seconds: 30,
@@ -339,7 +339,7 @@ mod tests {
                     path: Verdict::Unknown,
                     path_failure: None,
                     ineligibility: None,
-                    objection: None,
+                    hand_over_refusal: None,
                     ..advertisement().vips[0]
                 }],
                 ..advertisement()

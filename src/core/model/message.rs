@@ -240,7 +240,7 @@ pub struct VipAdvertisement {
     /// Why the node isn't eligible for the VIP; `None` if it is.
     pub ineligibility: Option<Cause>,
     /// Set by a holder that keeps the VIP although a better node asks for it: that node, and why.
-    pub objection: Option<Objection>,
+    pub hand_over_refusal: Option<HandOverRefusal>,
 }
 
 impl VipAdvertisement {
@@ -273,7 +273,7 @@ pub enum PathFailure {
 
 /// Why a holder doesn't hand its VIP to a candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Objection {
+pub struct HandOverRefusal {
     /// The candidate that doesn't get the VIP.
     pub candidate: MemberId,
     /// Why the holder keeps the VIP.

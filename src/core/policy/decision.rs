@@ -8,7 +8,7 @@ use super::comparison::{Counts, Measured};
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
-    ADDRESS_OWNER, Cause, Holder, MemberId, Objection, Reason, VipAdvertisement, VipState,
+    ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, VipAdvertisement, VipState,
 };
 use crate::node::Context;
 
@@ -16,7 +16,7 @@ use crate::node::Context;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
     /// The holder keeps the VIP. If another node asks for it, this has the reason for the refusal.
-    Keep(Option<Objection>),
+    Keep(Option<HandOverRefusal>),
     /// The holder releases the VIP to this successor. `None` if it has to release the VIP, and
     /// there is no other candidate.
     HandOver(Option<MemberId>, Cause),
@@ -47,7 +47,7 @@ pub(crate) fn decide(
     };
     if let Some(cause) = own.ineligibility {
         let successor = choice
-            .best(|other| choice.unready(other).is_none())
+            .best(|other| choice.not_ready_reason(other).is_none())
             .or_else(|| choice.best(|other| !choice.lacks_majority(other)));
         let fallback = choice.best(|_| true);
         // A drained node still works, so it keeps the VIP until a successor would get the votes.
@@ -71,7 +71,7 @@ pub(crate) fn decide(
             &pinned,
             cause,
             choice
-                .unready(&pinned)
+                .not_ready_reason(&pinned)
                 .or((!vip.pinned).then_some(Reason::Pending)),
         );
     }
@@ -84,16 +84,17 @@ pub(crate) fn decide(
         && own.path.may_hand_over(context.now)
         && own.priority() != ADDRESS_OWNER
         && let Some((id, ..)) =
-            choice.best(|other| choice.unready(other).is_none() && choice.may_serve(other))
+            choice.best(|other| choice.not_ready_reason(other).is_none() && choice.may_serve(other))
     {
         return Decision::HandOver(Some(id), Cause::PathFailed);
     }
     let Some(first) = choice.best(|other| choice.asks_for_vip(other)) else {
         return Decision::Keep(None);
     };
-    let next = choice.best(|other| choice.asks_for_vip(other) && choice.objection(other).is_none());
+    let next = choice
+        .best(|other| choice.asks_for_vip(other) && choice.hand_over_refusal(other).is_none());
     let next = next.unwrap_or(first);
-    choice.offer(&next, Cause::Priority, choice.objection(&next))
+    choice.offer(&next, Cause::Priority, choice.hand_over_refusal(&next))
 }
 
 /// The inputs of a holder's choice among the candidates for its VIP.
@@ -119,16 +120,16 @@ impl<'a> Choice<'a> {
         &self,
         (candidate, ..): &Advertising<'_>,
         cause: Cause,
-        objection: Option<Reason>,
+        hand_over_refusal: Option<Reason>,
     ) -> Decision {
-        let Some(reason) = objection else {
+        let Some(reason) = hand_over_refusal else {
             return Decision::HandOver(Some(*candidate), cause);
         };
         let left = self.own.failback_delay(*candidate, self.context.now);
         let seconds = left.map_or(0, |left| {
             u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX)
         });
-        Decision::Keep(Some(Objection {
+        Decision::Keep(Some(HandOverRefusal {
             candidate: *candidate,
             reason,
             seconds,
@@ -136,7 +137,7 @@ impl<'a> Choice<'a> {
     }
 
     /// Why a candidate would not acquire the VIP at once, with all its connections.
-    fn unready(&self, other @ (_, member, vip): &Advertising<'_>) -> Option<Reason> {
+    fn not_ready_reason(&self, other @ (_, member, vip): &Advertising<'_>) -> Option<Reason> {
         let Context { me, node, .. } = *self.context;
         if vip.reported_holder
             != Some(Holder {
@@ -194,22 +195,19 @@ impl<'a> Choice<'a> {
     }
 
     /// Why a candidate that asks for the VIP doesn't get it now; `None` if it does.
-    fn objection(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
+    fn hand_over_refusal(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
         let is_better = vip.effective_priority > self.own.priority_to_exceed;
         if !is_better && self.rebalance_target != Some(*id) {
             return Some(Reason::BackendsCompared);
         }
         let is_failback = self.own.is_failback(vip.effective_priority);
-        self.unready(other).or_else(|| {
-            is_failback
-                .then(|| self.objection_to_failback(other))
-                .flatten()
-        })
+        self.not_ready_reason(other)
+            .or_else(|| is_failback.then(|| self.failback_refusal(other)).flatten())
     }
 
     /// Why a failback to a node that has recovered has to wait. These limits don't apply to a move
     /// after the holder's own priority has dropped.
-    fn objection_to_failback(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
+    fn failback_refusal(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
         let own = self.own;
         let Context { node, now, .. } = *self.context;
         if vip.path_failure.is_some()
@@ -263,11 +261,11 @@ pub(crate) fn reason_of(
         );
     };
     let reason = match (
-        holder.objection,
+        holder.hand_over_refusal,
         vip.effective_priority.cmp(&holder.effective_priority),
     ) {
         (
-            Some(Objection {
+            Some(HandOverRefusal {
                 candidate,
                 reason,
                 seconds,

@@ -27,8 +27,8 @@ use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
 use crate::members::suspect_after;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
-    Cause, Holder, LinkState, Mac, MemberId, Message, Objection, PathFailure, Reason, Resignation,
-    Time, VipAdvertisement, VipId, VipSettings, VipState,
+    Cause, HandOverRefusal, Holder, LinkState, Mac, MemberId, Message, PathFailure, Reason,
+    Resignation, Time, VipAdvertisement, VipId, VipSettings, VipState,
 };
 use crate::node::Context;
 use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
@@ -62,7 +62,7 @@ pub struct VipInstance {
     /// Since when this node has tried to acquire the VIP.
     attempting_since: Option<Time>,
     /// Why this holder keeps the VIP from a node that asks for it.
-    objection: Option<Objection>,
+    hand_over_refusal: Option<HandOverRefusal>,
     /// An operator offers the VIP to a machine outside the cluster: this node releases it when
     /// another machine announces the address.
     pub(crate) is_offered: bool,
@@ -112,7 +112,7 @@ impl VipInstance {
             owes_resets: false,
             has_reset_stranded: false,
             attempting_since: None,
-            objection: None,
+            hand_over_refusal: None,
             is_offered: false,
             announcement: None,
             defends_at: None,
@@ -248,7 +248,7 @@ impl VipInstance {
         self.outputs
             .extend(self.candidate.update(self.state(), term, context));
         self.in_election(context, Election::update);
-        self.objection = None;
+        self.hand_over_refusal = None;
         if self.is_holding() {
             let held_for = self.election.held_for(context.now);
             match policy::decide(
@@ -258,7 +258,7 @@ impl VipInstance {
                 rebalance_target,
                 context,
             ) {
-                Decision::Keep(objection) => self.objection = objection,
+                Decision::Keep(hand_over_refusal) => self.hand_over_refusal = hand_over_refusal,
                 Decision::HandOver(successor, cause) => {
                     if let Some(to) = successor {
                         self.candidate.record_hand_over(to, cause, context);
@@ -785,7 +785,7 @@ impl VipInstance {
             failed_checks: own.count_failed_checks(context),
             address_answered: self.election.is_address_answered(),
             ineligibility: own.ineligibility,
-            objection: self.objection,
+            hand_over_refusal: self.hand_over_refusal,
         }
     }
 
@@ -806,7 +806,8 @@ impl VipInstance {
             (
                 candidate.candidacy,
                 candidate.no_preempt_reason,
-                self.objection.map(|objection| objection.reason),
+                self.hand_over_refusal
+                    .map(|hand_over_refusal| hand_over_refusal.reason),
             ),
             (
                 self.is_in_ring(),
@@ -826,7 +827,7 @@ impl VipInstance {
     pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(self.state())
-            && self.objection.is_none()
+            && self.hand_over_refusal.is_none()
             && (self.addition.is_none() || !self.is_holding())
             && self.draining_after_move().is_none()
             && !self.ring().is_in_doubt;
