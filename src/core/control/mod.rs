@@ -772,7 +772,7 @@ impl Core {
         self.vips.iter().any(|vip| {
             vip.candidate.path.fails_since.is_some()
                 || vip.path_failure() == Some(PathFailure::Unresolved)
-                || vip.shortfall() == Some(Reason::PortClosed)
+                || vip.lasting_disadvantage() == Some(Reason::PortClosed)
         })
     }
 

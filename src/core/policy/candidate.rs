@@ -53,7 +53,7 @@ pub(crate) struct Candidate {
     pub(crate) no_preempt_reason: Option<Reason>,
     /// Why this node serves clients worse than another candidate at this moment. That has its full
     /// effect only after it has lasted; see `comparison`.
-    difference: Option<Reason>,
+    current_disadvantage: Option<Reason>,
     /// Whether this node has been worse than another for long enough to yield.
     comparison: Comparison,
     /// Some node has held the VIP since this one became eligible.
@@ -120,7 +120,7 @@ impl Candidate {
             },
             priority_to_exceed: 0,
             no_preempt_reason: None,
-            difference: None,
+            current_disadvantage: None,
             comparison: Comparison::default(),
             has_had_holder: false,
             peak_priority: 0,
@@ -235,7 +235,7 @@ impl Candidate {
             self.settings.id,
             term,
             holder_now,
-            self.difference.is_some(),
+            self.current_disadvantage.is_some(),
             context,
         );
         self.update_priority(term.is_some(), context);
@@ -282,33 +282,34 @@ impl Candidate {
             ports: is_all_active || state != VipState::Active,
             backends: is_all_active,
         };
-        self.difference = match state {
+        self.current_disadvantage = match state {
             VipState::Initialize => None,
             VipState::Backup | VipState::Active => {
                 self.measured(context)
-                    .shortfall(&self.settings, counts, context)
+                    .disadvantage(&self.settings, counts, context)
             }
         };
-        let needs_time = self.difference.is_some() && !self.reach.has_lost_backends_alone();
+        let needs_time =
+            self.current_disadvantage.is_some() && !self.reach.has_lost_backends_alone();
         let delay = if needs_time {
             COMPARISON_DELAY
         } else {
             Duration::ZERO
         };
         self.comparison
-            .update(self.difference.is_some(), delay, context.now);
+            .update(self.current_disadvantage.is_some(), delay, context.now);
     }
 
     /// Why this node serves clients worse than another candidate, once that has lasted long enough
     /// to count; `None` otherwise.
-    pub(crate) fn shortfall(&self) -> Option<Reason> {
-        self.difference.filter(|_| self.comparison.yields)
+    pub(crate) fn lasting_disadvantage(&self) -> Option<Reason> {
+        self.current_disadvantage.filter(|_| self.comparison.yields)
     }
 
     /// Why this node must not take on more clients, by preemption or by a new share: it is worse
     /// than another at this moment, or its ports are not checked yet.
-    pub(crate) fn doubt(&self, context: &Context<'_>) -> Option<Reason> {
-        self.difference.or(context
+    pub(crate) fn possible_disadvantage(&self, context: &Context<'_>) -> Option<Reason> {
+        self.current_disadvantage.or(context
             .node
             .paths
             .abilities
@@ -401,7 +402,7 @@ impl Candidate {
         // checks to rise, and it must not take the VIP from a holder that has them.
         let on_return = || {
             self.measured(context)
-                .shortfall(&self.settings, Counts::ALL, context)
+                .disadvantage(&self.settings, Counts::ALL, context)
         };
         let on_return = (now.since(self.since) < RETURN_TIME)
             .then(on_return)
@@ -414,9 +415,9 @@ impl Candidate {
             Some(Reason::PreemptDelay)
         } else if self.reach.is_unsteady(now) {
             Some(Reason::Recovering)
-        } else if let Some(reason) = on_return.or(self.doubt(context)) {
+        } else if let Some(reason) = on_return.or(self.possible_disadvantage(context)) {
             Some(reason)
-        } else if holder.is_some_and(|id| node.services.has_unconfirmed_difference(id)) {
+        } else if holder.is_some_and(|id| node.services.has_unconfirmed_verdict(id)) {
             // Don't preempt on a verdict that differs from the holder's and isn't confirmed yet. A
             // node that starts takes its first result as the verdict, so a former primary database
             // would skip `rise`. And on a node that was cut off, a backup can be up again before
@@ -470,7 +471,7 @@ impl Candidate {
         };
         Rank {
             is_pinned: self.pinned_to() == Some(context.me),
-            is_fit: self.path.failure.is_none() && self.shortfall().is_none(),
+            is_fit: self.path.failure.is_none() && self.lasting_disadvantage().is_none(),
             effective_priority: self.priority(),
             position,
             address: context.node.settings.address,
@@ -525,7 +526,7 @@ impl Candidate {
         match cause {
             Cause::PathFailed => self
                 .path
-                .record_hand_over(self.difference.is_some(), context.now),
+                .record_hand_over(self.current_disadvantage.is_some(), context.now),
             Cause::Priority if self.is_failback(theirs) => {
                 self.damping.record_hand_over(to, context.now);
             }

@@ -70,7 +70,7 @@ impl<'a> Measured<'a> {
             let ports = own.closed_ports.as_ref().zip(theirs.closed_ports.as_ref());
             ports.is_some_and(|(own, theirs)| !own.is_subset(theirs))
         };
-        let differences = [
+        let disadvantages = [
             (
                 Reason::GatewaySilent,
                 (self.reaches_gateway, other.reaches_gateway) == (Some(false), Some(true)),
@@ -91,14 +91,14 @@ impl<'a> Measured<'a> {
                 counts.backends && other.usable_services > self.usable_services,
             ),
         ];
-        differences
+        disadvantages
             .into_iter()
             .find_map(|(reason, differs)| differs.then_some(reason))
     }
 
     /// Why this node is worse than one of the other holders and candidates: that node does
     /// something that this one can't, and lacks nothing that this one does.
-    pub(super) fn shortfall(
+    pub(super) fn disadvantage(
         self,
         vip: &VipSettings,
         counts: Counts,

@@ -80,7 +80,7 @@ pub(crate) fn decide(
     }
     // Hand over if this node serves clients worse than another, or fails the path checks. An
     // address owner doesn't, because it would take the VIP back at once.
-    if (own.shortfall().is_some() || own.path.needs_successor(&own.settings, context))
+    if (own.lasting_disadvantage().is_some() || own.path.needs_successor(&own.settings, context))
         && own.path.may_hand_over(context.now)
         && own.priority() != ADDRESS_OWNER
         && let Some((id, ..)) =

@@ -357,7 +357,7 @@ impl Backend {
 
     /// Whether this node's verdict on the backend differs from that of `member`, and rests on fewer
     /// than `rise` or `fall` equal results.
-    pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
+    pub(crate) fn has_unconfirmed_verdict(&self, member: MemberId) -> bool {
         !self.is_confirmed() && self.views.get(member) != self.verdict()
     }
 
@@ -793,7 +793,7 @@ mod tests {
                 backend.check_host(1, result == '+');
             }
             assert_eq!(
-                backend.has_unconfirmed_difference(OTHER),
+                backend.has_unconfirmed_verdict(OTHER),
                 expected,
                 "{theirs:?} {results}"
             );

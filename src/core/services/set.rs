@@ -328,15 +328,15 @@ impl Services {
     }
 
     /// Whether this node's verdict on any backend differs from that of `member` without being
-    /// confirmed; see [`Backend::has_unconfirmed_difference`].
-    pub(crate) fn has_unconfirmed_difference(&self, member: MemberId) -> bool {
+    /// confirmed; see [`Backend::has_unconfirmed_verdict`].
+    pub(crate) fn has_unconfirmed_verdict(&self, member: MemberId) -> bool {
         let unconfirmed = self
             .list
             .iter()
             .filter(|service| service.tally.unconfirmed > 0);
         unconfirmed
             .flat_map(Service::backends)
-            .any(|backend| backend.has_unconfirmed_difference(member))
+            .any(|backend| backend.has_unconfirmed_verdict(member))
     }
 
     pub(crate) fn are_listening(&self) -> bool {

@@ -693,8 +693,8 @@ impl VipInstance {
 
     /// Why this node serves clients worse than another candidate; `None` if it doesn't. Such a node
     /// ranks last, and gets no share of the clients.
-    pub fn shortfall(&self) -> Option<Reason> {
-        self.candidate.shortfall()
+    pub fn lasting_disadvantage(&self) -> Option<Reason> {
+        self.candidate.lasting_disadvantage()
     }
 
     fn role(&self, context: &Context<'_>) -> Role {
@@ -703,8 +703,8 @@ impl VipInstance {
             holds: self.holds_or_acquires(),
             held_since: self.election.hold().map(|(since, _)| since),
             is_draining: self.is_draining(),
-            is_worse: self.shortfall().is_some(),
-            is_doubted: self.candidate.doubt(context).is_some(),
+            is_worse: self.lasting_disadvantage().is_some(),
+            may_be_worse: self.candidate.possible_disadvantage(context).is_some(),
             is_candidate: self.candidate.ineligibility.is_none(),
             failed_checks: self.candidate.count_failed_checks(context),
         }
@@ -767,7 +767,7 @@ impl VipInstance {
             mac: own.mac,
             pinned: rank.is_pinned,
             path_failure: own.path.failure,
-            is_worse: own.shortfall().is_some(),
+            is_worse: own.lasting_disadvantage().is_some(),
             reaches_gateway: own.reaches_gateway,
             effective_priority: rank.effective_priority,
             position: rank.position,
@@ -817,7 +817,7 @@ impl VipInstance {
             (
                 candidate.reach.neighbour.is_some(),
                 candidate.path.failure,
-                candidate.shortfall(),
+                candidate.lasting_disadvantage(),
             ),
         )
     }

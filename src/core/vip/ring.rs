@@ -104,7 +104,7 @@ pub(super) struct Role {
     pub(super) is_worse: bool,
     /// This node may be worse than another, or isn't measured yet. It keeps its share of the
     /// clients if it has one, but doesn't get one.
-    pub(super) is_doubted: bool,
+    pub(super) may_be_worse: bool,
     /// How many tracked checks don't pass on this node; see [`VipAdvertisement::failed_checks`].
     pub(super) failed_checks: u8,
 }
@@ -348,7 +348,7 @@ impl Membership {
         now >= known_at
             && is_reached
             && !is_worse
-            && (self.serves || !role.is_doubted)
+            && (self.serves || !role.may_be_worse)
             && node
                 .quorum
                 .as_ref()

@@ -142,7 +142,7 @@ impl Paths {
                 vip.misses_spread_packets().then(|| PathFault::Spreading {
                     vip: vip.name().into(),
                 }),
-                match vip.shortfall() {
+                match vip.lasting_disadvantage() {
                     Some(Reason::NoDefaultRoute) => Some(PathFault::DefaultRoute {
                         vip: vip.name().into(),
                     }),
