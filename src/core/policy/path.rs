@@ -24,13 +24,13 @@ use crate::node::Context;
 
 /// How long the path checks have to fail before the holder hands the VIP over. Meanwhile the nodes
 /// check each other's ports again.
-const PATIENCE: Duration = Duration::from_millis(500);
+const HAND_OVER_DELAY: Duration = Duration::from_millis(500);
 /// How long the path checks have to fail before a hand-over, for a VIP with `notify` or a route. A
 /// repeated command may repair the path, and a router needs time to learn the route.
-const PATIENCE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
+const HAND_OVER_DELAY_WITH_NOTIFY: Duration = Duration::from_millis(1500);
 /// How long the path checks of a VIP with `notify` or a route have to fail before a hand-over, if
 /// none has succeeded during this hold. A cloud provider can need this long to move an address.
-const FIRST_PATIENCE_WITH_NOTIFY: Duration = Duration::from_secs(30);
+const FIRST_HAND_OVER_DELAY_WITH_NOTIFY: Duration = Duration::from_secs(30);
 /// A port that was already closed this long before the path checks through the VIP began to fail is
 /// not the cause of that failure. The time is longer than one of these checks.
 const UNRELATED_TIME: Duration = Duration::from_secs(10);
@@ -137,15 +137,15 @@ impl Path {
     /// When this holder may hand the VIP over if the path checks continue to fail; `None` if they
     /// don't fail.
     pub(super) fn due_at(&self, settings: &VipSettings) -> Option<Time> {
-        let patience = match (
+        let delay = match (
             settings.has_notify || settings.is_routed,
             self.has_succeeded,
         ) {
-            (false, _) => PATIENCE,
-            (true, true) => PATIENCE_WITH_NOTIFY,
-            (true, false) => FIRST_PATIENCE_WITH_NOTIFY,
+            (false, _) => HAND_OVER_DELAY,
+            (true, true) => HAND_OVER_DELAY_WITH_NOTIFY,
+            (true, false) => FIRST_HAND_OVER_DELAY_WITH_NOTIFY,
         };
-        Some(self.fails_since? + patience)
+        Some(self.fails_since? + delay)
     }
 
     /// Whether this holder has failed the path checks for long enough, and no earlier holder has
