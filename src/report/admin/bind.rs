@@ -84,13 +84,13 @@ impl SocketListener {
     /// Takes over, in an upgrade, the listener that the old daemon has opened with [`bind_socket`].
     /// Fails if its file is gone.
     pub fn inherit(listener: UnixListener, path: &Path, owner: Option<Owner>) -> io::Result<Self> {
-        let (folder, name) = Handle::folder_of(path)?;
-        let file = folder.entry(name, FileType::Socket)?;
+        let (directory, name) = Handle::folder_of(path)?;
+        let file = directory.entry(name, FileType::Socket)?;
         file.set_owner(owner)?;
         Ok(Self {
             listener,
             removal: SocketRemoval {
-                folder,
+                directory,
                 name: name.to_owned(),
                 file,
             },
@@ -101,7 +101,7 @@ impl SocketListener {
 /// Removes the file of a socket on drop, unless another daemon has inherited the listener.
 #[derive(Debug)]
 pub(super) struct SocketRemoval {
-    folder: Handle,
+    directory: Handle,
     name: OsString,
     /// The socket's own file. It is compared before the removal, because the name may belong to
     /// another daemon's socket by then.
@@ -110,7 +110,7 @@ pub(super) struct SocketRemoval {
 
 impl Drop for SocketRemoval {
     fn drop(&mut self) {
-        let path = self.folder.path().join(&self.name);
+        let path = self.directory.path().join(&self.name);
         let inode = |file: io::Result<fs::Metadata>| file.ok().map(|file| file.ino());
         if inode(fs::symlink_metadata(&path)) == inode(fs::metadata(self.file.path()))
             && !is_in_use(&self.file)
@@ -128,7 +128,7 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
     let refused =
         |reason, hint| BindError::Other(Failure::new(format!("`admin.socket`: {reason}"), hint));
     let failed = |error| {
-        let hint = "set an `admin.socket` in a writable folder, or `\"\"` for none";
+        let hint = "set an `admin.socket` in a writable directory, or `\"\"` for none";
         refused(format!("cannot listen on `{shown}`: {error}"), hint)
     };
     if SockAddr::unix(path).is_err() {
@@ -140,8 +140,8 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
     }
     // A new directory is given to the server's user, who otherwise couldn't remove the socket's
     // file at the end.
-    let (folder, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
-    let destination = folder.path().join(name);
+    let (directory, name) = Handle::create_folder_of(path, owner).map_err(failed)?;
+    let destination = directory.path().join(name);
     match fs::symlink_metadata(&destination) {
         Ok(file) if !file.file_type().is_socket() => {
             let reason = format!("`{shown}` exists and is not a socket");
@@ -151,7 +151,7 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
             ));
         }
         Ok(_)
-            if folder
+            if directory
                 .entry(name, FileType::Socket)
                 .is_ok_and(|file| is_in_use(&file)) =>
         {
@@ -165,16 +165,16 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
     // Create the socket under a temporary name and then rename it, so that clients never find it
     // with the wrong permissions.
     let temporary = format!("~{}", std::process::id());
-    let source = folder.path().join(&temporary);
+    let source = directory.path().join(&temporary);
     // The temporary name may exist: a killed daemon in a container may have had the same process
     // id.
     let _ = fs::remove_file(&source);
-    let bound = listen(&folder, temporary.as_ref(), owner);
+    let bound = listen(&directory, temporary.as_ref(), owner);
     match bound.and_then(|bound| fs::rename(&source, destination).map(|()| bound)) {
         Ok((listener, file)) => Ok(SocketListener {
             listener,
             removal: SocketRemoval {
-                folder,
+                directory,
                 name: name.to_owned(),
                 file,
             },
@@ -189,13 +189,13 @@ pub fn bind_socket(path: &Path, owner: Option<Owner>) -> Result<SocketListener, 
 /// Creates a listening Unix socket, and also returns its file. The permissions are set before
 /// `listen`, so that no other user can connect in between.
 fn listen(
-    folder: &Handle,
+    directory: &Handle,
     name: &OsStr,
     owner: Option<Owner>,
 ) -> io::Result<(UnixListener, Handle)> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
-    socket.bind(&SockAddr::unix(folder.path().join(name))?)?;
-    let file = folder.entry(name, FileType::Socket)?;
+    socket.bind(&SockAddr::unix(directory.path().join(name))?)?;
+    let file = directory.entry(name, FileType::Socket)?;
     file.set_mode(SOCKET_MODE)?;
     file.set_owner(owner)?;
     socket.listen(BACKLOG)?;
@@ -223,33 +223,33 @@ mod tests {
     use super::*;
 
     /// A temporary directory, removed on drop.
-    struct Folder(PathBuf);
+    struct Directory(PathBuf);
 
-    impl Folder {
+    impl Directory {
         fn new(name: &str) -> Self {
             let path =
                 std::env::temp_dir().join(format!("chinthe-bind-{name}-{}", std::process::id()));
-            fs::create_dir_all(&path).expect("a temporary folder can be created");
+            fs::create_dir_all(&path).expect("a temporary directory can be created");
             Self(path)
         }
     }
 
-    impl Drop for Folder {
+    impl Drop for Directory {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0);
         }
     }
 
     #[test]
-    fn a_socket_gets_its_folder_and_its_mode_and_is_removed_with_its_listener() {
-        let folder = Folder::new("mode");
-        let path = folder.0.join("run/chinthe/admin.sock");
+    fn a_socket_gets_its_directory_and_its_mode_and_is_removed_with_its_listener() {
+        let directory = Directory::new("mode");
+        let path = directory.0.join("run/chinthe/admin.sock");
         let bound = bind_socket(&path, None).expect("the path is free");
         let file = fs::symlink_metadata(&path).expect("the socket exists");
         assert!(file.file_type().is_socket());
         assert_eq!(file.mode() & 0o777, SOCKET_MODE);
         assert!(UnixStream::connect(&path).is_ok());
-        let files = fs::read_dir(path.parent().expect("it has a folder"))
+        let files = fs::read_dir(path.parent().expect("it has a directory"))
             .expect("it can be read")
             .count();
         assert_eq!(files, 1, "the temporary name is gone");
@@ -259,8 +259,8 @@ mod tests {
 
     #[test]
     fn a_socket_without_a_listener_is_replaced() {
-        let folder = Folder::new("stale");
-        let path = folder.0.join("admin.sock");
+        let directory = Directory::new("stale");
+        let path = directory.0.join("admin.sock");
         // Leave a socket file without a listener, as `kill -9` does.
         drop(UnixListener::bind(&path).expect("the path is free"));
         let _bound = bind_socket(&path, None).expect("no process listens there");
@@ -269,8 +269,8 @@ mod tests {
 
     #[test]
     fn the_socket_of_a_running_daemon_is_refused_and_keeps_working() {
-        let folder = Folder::new("live");
-        let path = folder.0.join("admin.sock");
+        let directory = Directory::new("live");
+        let path = directory.0.join("admin.sock");
         let first = bind_socket(&path, None).expect("the path is free");
         let error = bind_socket(&path, None).expect_err("the first listens there");
         assert!(matches!(error, BindError::SocketInUse(_)), "{error}");
@@ -281,8 +281,8 @@ mod tests {
 
     #[test]
     fn a_listener_does_not_remove_a_socket_that_replaced_its_own() {
-        let folder = Folder::new("other");
-        let path = folder.0.join("admin.sock");
+        let directory = Directory::new("other");
+        let path = directory.0.join("admin.sock");
         let bound = bind_socket(&path, None).expect("the path is free");
         fs::remove_file(&path).expect("the socket exists");
         let _other = UnixListener::bind(&path).expect("the path is free");
@@ -292,8 +292,8 @@ mod tests {
 
     #[test]
     fn a_file_that_is_not_a_socket_is_refused_and_kept() {
-        let folder = Folder::new("file");
-        let path = folder.0.join("admin.sock");
+        let directory = Directory::new("file");
+        let path = directory.0.join("admin.sock");
         fs::write(&path, "precious").expect("it can be written");
         let error = bind_socket(&path, None).expect_err("a file has this path");
         assert!(error.to_string().ends_with("is not a socket"), "{error}");
@@ -305,8 +305,9 @@ mod tests {
 
     #[test]
     fn a_path_that_is_too_long_has_its_own_error() {
-        let folder = Folder::new("long");
-        let error = bind_socket(&folder.0.join("x".repeat(120)), None).expect_err("it is too long");
+        let directory = Directory::new("long");
+        let error =
+            bind_socket(&directory.0.join("x".repeat(120)), None).expect_err("it is too long");
         assert!(
             error.to_string().ends_with("too long for a socket"),
             "{error}"

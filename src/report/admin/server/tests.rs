@@ -141,9 +141,9 @@ impl Server {
         daemon: TestDaemon,
         token: Option<crate::admin::Token>,
     ) -> Self {
-        let folder =
+        let directory =
             std::env::temp_dir().join(format!("chinthe-admin-{name}-{}", std::process::id()));
-        let socket = folder.join("admin.sock");
+        let socket = directory.join("admin.sock");
         let tcp = bind_tcp("127.0.0.1:0".parse().expect("an address")).expect("a free port");
         let port = tcp.local_addr().expect("it is bound").port();
         let listeners = Listeners {
@@ -218,7 +218,7 @@ impl Drop for Server {
         drop(self.stop.take());
         let ended = self.thread.take().map(thread::JoinHandle::join);
         let socket_is_gone = !self.socket.exists();
-        let _ = std::fs::remove_dir_all(self.socket.parent().expect("it has a folder"));
+        let _ = std::fs::remove_dir_all(self.socket.parent().expect("it has a directory"));
         if !thread::panicking() {
             assert!(
                 ended.is_some_and(|ended| ended.is_ok()),
