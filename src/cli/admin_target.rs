@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use super::arguments::{ChangeArguments, TargetArguments};
 use chinthe_config::{self as config, Admin, Config, Failure};
-use chinthe_report::admin::{Target, read_token};
+use chinthe_report::admin::{ServerAddress, read_token};
 
 /// The socket of a node without a readable configuration.
 const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
 
 /// The node of `--admin` or `--socket`, otherwise the local node.
-pub(super) fn target(arguments: &TargetArguments) -> Result<Target, Failure> {
+pub(super) fn target(arguments: &TargetArguments) -> Result<ServerAddress, Failure> {
     if let Some(url) = &arguments.admin {
         let target = url.parse().map_err(|failure: Failure| Failure {
             message: format!("`--admin`: {failure}"),
@@ -18,7 +18,9 @@ pub(super) fn target(arguments: &TargetArguments) -> Result<Target, Failure> {
         })?;
         return match (target, &arguments.ca_file) {
             (target, None) => Ok(target),
-            (Target::Tls(host, port, _), Some(file)) => Ok(Target::Tls(host, port, file.clone())),
+            (ServerAddress::Tls(host, port, _), Some(file)) => {
+                Ok(ServerAddress::Tls(host, port, file.clone()))
+            }
             (_, Some(_)) => Err(Failure::new(
                 "`--ca-file` needs TLS",
                 "begin the URL with `https://`",
@@ -26,24 +28,24 @@ pub(super) fn target(arguments: &TargetArguments) -> Result<Target, Failure> {
         };
     }
     if let Some(socket) = &arguments.socket {
-        return Ok(Target::Socket(socket.clone()));
+        return Ok(ServerAddress::Socket(socket.clone()));
     }
     // The daemon may run although its file is missing or invalid by now.
     let configured = load_config(&arguments.config).and_then(|config| local_target(&config.admin));
-    Ok(configured.unwrap_or_else(|| Target::Socket(PathBuf::from(DEFAULT_SOCKET))))
+    Ok(configured.unwrap_or_else(|| ServerAddress::Socket(PathBuf::from(DEFAULT_SOCKET))))
 }
 
 /// The node, and the token in `--token-file`. For TCP, the default is the file that the
 /// configuration names.
 pub(super) fn target_with_token(
     arguments: &ChangeArguments,
-) -> Result<(Target, Option<String>), Failure> {
+) -> Result<(ServerAddress, Option<String>), Failure> {
     let target = target(&arguments.target)?;
     let file = arguments.token_file.clone().or_else(|| match target {
-        Target::Tcp(..) | Target::Tls(..) => {
+        ServerAddress::Tcp(..) | ServerAddress::Tls(..) => {
             load_config(&arguments.target.config)?.admin.token_file
         }
-        Target::Socket(_) => None,
+        ServerAddress::Socket(_) => None,
     });
     Ok((
         target,
@@ -58,12 +60,12 @@ fn load_config(file: &Path) -> Option<Config> {
 }
 
 /// The Unix socket, otherwise the TCP address.
-fn local_target(admin: &Admin) -> Option<Target> {
-    let socket = admin.socket.clone().map(Target::Socket);
+fn local_target(admin: &Admin) -> Option<ServerAddress> {
+    let socket = admin.socket.clone().map(ServerAddress::Socket);
     socket.or_else(|| {
         admin
             .listen
-            .map(|address| Target::Tcp(address.ip().to_string(), address.port()))
+            .map(|address| ServerAddress::Tcp(address.ip().to_string(), address.port()))
     })
 }
 
@@ -84,7 +86,7 @@ mod tests {
     fn the_target_is_the_local_socket_unless_the_arguments_name_another() {
         assert_eq!(
             target(&arguments()).ok(),
-            Some(Target::Socket(PathBuf::from(DEFAULT_SOCKET)))
+            Some(ServerAddress::Socket(PathBuf::from(DEFAULT_SOCKET)))
         );
         let socket = TargetArguments {
             socket: Some(PathBuf::from("/run/a")),
@@ -92,7 +94,7 @@ mod tests {
         };
         assert_eq!(
             target(&socket).ok(),
-            Some(Target::Socket(PathBuf::from("/run/a")))
+            Some(ServerAddress::Socket(PathBuf::from("/run/a")))
         );
         let admin = TargetArguments {
             admin: Some("http://ha2:7781".to_owned()),
@@ -100,7 +102,7 @@ mod tests {
         };
         assert_eq!(
             target(&admin).ok(),
-            Some(Target::Tcp("ha2".to_owned(), 7781))
+            Some(ServerAddress::Tcp("ha2".to_owned(), 7781))
         );
         let wrong = TargetArguments {
             admin: Some("ftp://ha2".to_owned()),
@@ -120,12 +122,12 @@ mod tests {
         };
         assert_eq!(
             local_target(&admin),
-            Some(Target::Socket(PathBuf::from("/run/a")))
+            Some(ServerAddress::Socket(PathBuf::from("/run/a")))
         );
         admin.socket = None;
         assert_eq!(
             local_target(&admin),
-            Some(Target::Tcp("127.0.0.1".to_owned(), 7781))
+            Some(ServerAddress::Tcp("127.0.0.1".to_owned(), 7781))
         );
         admin.listen = None;
         assert_eq!(local_target(&admin), None);

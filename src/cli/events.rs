@@ -10,7 +10,7 @@ use super::arguments::EventsArguments;
 use super::output::{print, print_error, print_if_open};
 use super::terminal::Screen;
 use chinthe_config::{self as config, ErrorReport, options::NEVER};
-use chinthe_report::admin::{Event, Target, fetch_events, follow_events};
+use chinthe_report::admin::{Event, ServerAddress, fetch_events, follow_events};
 use chinthe_report::telemetry::Record;
 
 /// The pause before connecting again.
@@ -31,7 +31,7 @@ pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
 
 /// Prints events until the reader closes the pipe. Connects again after an error, unless no event
 /// has arrived before.
-fn follow(target: &Target, arguments: &EventsArguments) -> Result<(), ErrorReport> {
+fn follow(target: &ServerAddress, arguments: &EventsArguments) -> Result<(), ErrorReport> {
     let mut last_id = 0;
     let mut reported = false;
     loop {

@@ -26,7 +26,7 @@ use super::arguments::{ChangeArguments, RotateArguments, TargetArguments};
 use super::output::print;
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, files, read_secret_from};
 use chinthe_core::MemberState;
-use chinthe_report::admin::{self, Target};
+use chinthe_report::admin::{self, ServerAddress};
 use chinthe_report::status::Status;
 use chinthe_wire::secret_id;
 
@@ -180,7 +180,7 @@ fn remove_if_present(path: &Path) -> io::Result<()> {
 /// Waits until the ids of each node's secrets pass the test. Stopped and removed nodes don't count;
 /// dead and missing ones do.
 fn wait_for_all(
-    target: &Target,
+    target: &ServerAddress,
     verb: &str,
     is_done: impl Fn(&[u32]) -> bool,
 ) -> Result<(), ErrorReport> {

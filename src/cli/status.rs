@@ -9,7 +9,7 @@ use super::arguments::StatusArguments;
 use super::output::{print, print_if_open};
 use super::terminal::Screen;
 use chinthe_config::ErrorReport;
-use chinthe_report::admin::{Target, fetch_status};
+use chinthe_report::admin::{ServerAddress, fetch_status};
 use chinthe_report::status::{Status, text};
 
 /// The exit status if the cluster has a problem.
@@ -39,7 +39,7 @@ pub(super) fn run(arguments: &StatusArguments) -> Result<ExitCode, ErrorReport> 
 
 /// Prints the status until the reader closes the pipe. While the node doesn't answer, the error
 /// takes the place of the status.
-fn watch(target: &Target, as_json: bool) -> Result<ExitCode, ErrorReport> {
+fn watch(target: &ServerAddress, as_json: bool) -> Result<ExitCode, ErrorReport> {
     let mut earlier: Option<(Status, Instant)> = None;
     loop {
         let screen = Screen::of(&io::stdout());

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::output::{print, print_report};
 use chinthe_config::{ErrorReport, Failure};
-use chinthe_report::admin::{self, Target};
+use chinthe_report::admin::{self, ServerAddress};
 use chinthe_report::status::{Candidate, Status, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest
@@ -45,7 +45,7 @@ struct Delay {
 impl Goal {
     /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is
     /// from before the override.
-    pub(super) fn wait(&self, target: &Target, before: &Status) -> Result<(), ErrorReport> {
+    pub(super) fn wait(&self, target: &ServerAddress, before: &Status) -> Result<(), ErrorReport> {
         let began = Instant::now();
         loop {
             // A node can be without an answer for a moment, for example during an upgrade.
@@ -130,7 +130,7 @@ impl Goal {
 
 /// Prints how many connections remain on a drained node. With `waits`, returns when they have ended.
 pub(super) fn report_connections(
-    target: &Target,
+    target: &ServerAddress,
     node: &str,
     waits: bool,
 ) -> Result<(), ErrorReport> {

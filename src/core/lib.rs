@@ -70,5 +70,7 @@ pub use self::event::{Claimant, Input, Output, Transfers};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, Damping};
-pub use self::services::{Backend, CheckResult, Endpoint, Health, Pool, Pools, Service, Target};
+pub use self::services::{
+    Backend, CheckResult, Endpoint, Health, Pool, PoolTarget, Pools, Service,
+};
 pub use self::vip::VipInstance;

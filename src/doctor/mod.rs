@@ -44,7 +44,7 @@ use std::thread;
 
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
-use chinthe_report::admin::{Target, fetch_status};
+use chinthe_report::admin::{ServerAddress, fetch_status};
 use chinthe_report::status::{Problem, ProblemText, Status};
 
 use self::names::HostWithLimit;
@@ -303,11 +303,11 @@ fn in_parallel<T: Send, R: Send>(
 
 /// The status of the daemon that runs this node on this host.
 fn running_daemon(config: &Config, identity: &Identity) -> Option<Status> {
-    let socket = config.admin.socket.clone().map(Target::Socket);
+    let socket = config.admin.socket.clone().map(ServerAddress::Socket);
     let tcp = config
         .admin
         .listen
-        .map(|address| Target::Tcp(address.ip().to_string(), address.port()));
+        .map(|address| ServerAddress::Tcp(address.ip().to_string(), address.port()));
     let statuses = [socket, tcp]
         .into_iter()
         .flatten()

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::service_table::{ServiceIndex, ServiceTable};
 use super::{End, balance, now};
-use chinthe_core::{BackendId, Balance, Pool, Pools, ServiceId, Target, Time};
+use chinthe_core::{BackendId, Balance, Pool, PoolTarget, Pools, ServiceId, Time};
 use chinthe_wire::to_ipv6;
 
 /// The addresses of a pool in the order in which they get connections in turn. After the last one,
@@ -26,7 +26,7 @@ fn cycle(pool: &Pool) -> Vec<usize> {
     balance::cycle(&weights)
 }
 
-fn is_tried(target: &Target, tried: &[Tried]) -> bool {
+fn is_tried(target: &PoolTarget, tried: &[Tried]) -> bool {
     tried.contains(&(target.backend, target.address))
 }
 
@@ -43,7 +43,7 @@ pub(super) struct PoolTable {
 struct BalancedPool {
     balance: Balance,
     /// The pool's `targets`, and then its `fallback`.
-    targets: Vec<(Target, Arc<Load>)>,
+    targets: Vec<(PoolTarget, Arc<Load>)>,
     /// How many of the targets are from `fallback`.
     fallback: usize,
     /// Indexes into `targets`, in the order in which connections use them.
@@ -179,7 +179,7 @@ impl PoolTable {
         let Some(service) = self.services.get(service.position()) else {
             return false;
         };
-        let is_full = |(target, load): &(Target, Arc<Load>)| {
+        let is_full = |(target, load): &(PoolTarget, Arc<Load>)| {
             target
                 .max_connections
                 .is_some_and(|limit| load.open() >= limit)
@@ -213,7 +213,7 @@ impl PoolTable {
         service: ServiceIndex,
         client: Client,
         tried: &[Tried],
-    ) -> Option<(Target, BackendPermit)> {
+    ) -> Option<(PoolTarget, BackendPermit)> {
         let service = self.services.get(service.position())?;
         // The usual case takes a few instructions.
         if service.balance.follows_cycle()
@@ -256,7 +256,7 @@ struct Choice {
 }
 
 impl BalancedPool {
-    fn new(pool: Pool, mut load_of: impl FnMut(&Target) -> Arc<Load>) -> Self {
+    fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<Load>) -> Self {
         let cycle = cycle(&pool);
         let targets = pool.targets.iter().chain(&pool.fallback);
         Self {
@@ -344,7 +344,7 @@ impl BalancedPool {
 /// How well a client and a target fit (rendezvous hashing). The client gets the target with the
 /// highest score. If that one is lost, only its own clients change. The result is the same on every
 /// node.
-fn score(client: IpAddr, target: &Target) -> f64 {
+fn score(client: IpAddr, target: &PoolTarget) -> f64 {
     if target.address.ip().is_unspecified() {
         // Each client may belong to one of the addresses that the lookup finds.
         return f64::INFINITY;
@@ -453,7 +453,7 @@ impl BackendSelection {
     }
 
     /// The next backend to try.
-    pub(super) fn next(&mut self, pools: &PoolTable) -> Option<(Target, BackendPermit)> {
+    pub(super) fn next(&mut self, pools: &PoolTable) -> Option<(PoolTarget, BackendPermit)> {
         let next = pools.take(self.service, self.client, &self.tried);
         if next.is_some() || self.slow.is_empty() {
             return next;
@@ -479,7 +479,7 @@ impl BackendSelection {
     }
 
     /// Excludes a target to which the connect failed.
-    pub(super) fn exclude(&mut self, target: Target) {
+    pub(super) fn exclude(&mut self, target: PoolTarget) {
         self.tried.push((target.backend, target.address));
     }
 
@@ -490,7 +490,7 @@ impl BackendSelection {
 
     /// Excludes a target whose answer is overdue, if there is another one to try. Returns whether
     /// there is.
-    pub(super) fn exclude_slow(&mut self, target: Target, pools: &PoolTable) -> bool {
+    pub(super) fn exclude_slow(&mut self, target: PoolTarget, pools: &PoolTable) -> bool {
         self.exclude(target);
         let has_another = pools.has_another(self.service, self.client, &self.tried);
         if has_another {
@@ -520,11 +520,11 @@ mod tests {
 
     const SERVICE: ServiceIndex = ServiceIndex::at(0);
 
-    fn target(backend: u64, weight: u16) -> Target {
-        Target::new(BackendId(backend), (Ipv4Addr::LOCALHOST, 80).into(), weight)
+    fn target(backend: u64, weight: u16) -> PoolTarget {
+        PoolTarget::new(BackendId(backend), (Ipv4Addr::LOCALHOST, 80).into(), weight)
     }
 
-    fn pool_table(targets: Vec<Target>, fallback: Vec<Target>) -> PoolTable {
+    fn pool_table(targets: Vec<PoolTarget>, fallback: Vec<PoolTarget>) -> PoolTable {
         table(Pool {
             targets,
             fallback,
@@ -534,7 +534,7 @@ mod tests {
 
     fn table(pool: Pool) -> PoolTable {
         let mut services = ServiceTable::default();
-        let load_of = |target: &Target| services.load(target);
+        let load_of = |target: &PoolTarget| services.load(target);
         PoolTable {
             services: vec![BalancedPool::new(pool, load_of)],
             has_limits: false,
@@ -564,7 +564,7 @@ mod tests {
 
     #[test]
     fn a_connection_tries_each_address_of_a_backend() {
-        let at = |port| Target {
+        let at = |port| PoolTarget {
             address: (Ipv4Addr::LOCALHOST, port).into(),
             ..target(1, 1)
         };
@@ -606,7 +606,7 @@ mod tests {
     }
 
     /// The backends of this many clients, whose connections stay open.
-    fn chosen(balance: Balance, targets: Vec<Target>, clients: u32) -> Vec<u64> {
+    fn chosen(balance: Balance, targets: Vec<PoolTarget>, clients: u32) -> Vec<u64> {
         let pools = table(Pool {
             balance,
             targets,
@@ -641,7 +641,7 @@ mod tests {
 
     #[test]
     fn with_leastconn_a_backend_with_two_addresses_gets_no_more_and_no_less() {
-        let at = |port| Target {
+        let at = |port| PoolTarget {
             address: (Ipv4Addr::LOCALHOST, port).into(),
             ..target(1, 1)
         };
@@ -655,7 +655,7 @@ mod tests {
 
     #[test]
     fn leastconn_and_max_connections_count_each_address_of_a_backend() {
-        let at = |port| Target {
+        let at = |port| PoolTarget {
             address: (Ipv4Addr::LOCALHOST, port).into(),
             max_connections: Some(3),
             ..target(1, 1)
@@ -682,7 +682,7 @@ mod tests {
 
     #[test]
     fn with_first_a_backend_is_used_when_the_ones_before_have_reached_their_limits() {
-        let limited = |backend| Target {
+        let limited = |backend| PoolTarget {
             max_connections: Some(2),
             ..target(backend, 1)
         };
@@ -711,7 +711,7 @@ mod tests {
 
     #[test]
     fn with_source_a_lost_backend_moves_only_its_own_clients() {
-        let at = |backend: u64| Target {
+        let at = |backend: u64| PoolTarget {
             address: ([192, 0, 2, backend as u8], 80).into(),
             ..target(backend, 1)
         };
@@ -731,14 +731,14 @@ mod tests {
 
     #[test]
     fn clients_that_belong_to_an_unchecked_backend_wait_and_the_others_get_their_own() {
-        let at = |backend: u64| Target {
+        let at = |backend: u64| PoolTarget {
             address: ([192, 0, 2, backend as u8], 80).into(),
             ..target(backend, 1)
         };
         for balance in [Balance::First, Balance::Source] {
             for unchecked in [0, 1] {
                 let targets = [0, 1]
-                    .map(|id| Target {
+                    .map(|id| PoolTarget {
                         is_unchecked: id == unchecked,
                         ..at(id)
                     })
@@ -752,7 +752,7 @@ mod tests {
                     let mut selection =
                         BackendSelection::new(SERVICE, 0, Some(Ipv4Addr::from_bits(client).into()));
                     let backend =
-                        |next: Option<(Target, _)>| next.map(|(target, _)| target.backend.0);
+                        |next: Option<(PoolTarget, _)>| next.map(|(target, _)| target.backend.0);
                     assert_eq!(
                         backend(selection.next(&pools)),
                         (own != unchecked).then_some(own)

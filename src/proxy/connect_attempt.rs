@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::ConnectFailure;
-use super::Target;
+use super::PoolTarget;
 use super::backend_selection::BackendPermit;
 use super::side::Side;
 use chinthe_config::ProxyHeader;
@@ -19,7 +19,7 @@ use chinthe_wire::proxy_header;
 /// A connect that the backend has not answered yet.
 #[derive(Debug)]
 pub(super) struct ConnectAttempt {
-    pub(super) target: Target,
+    pub(super) target: PoolTarget,
     pub(super) permit: BackendPermit,
     pub(super) side: Side,
     pub(super) started: Time,

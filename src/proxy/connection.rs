@@ -18,7 +18,7 @@ use super::service_table::ServiceIndex;
 use super::side::{self, Side};
 use super::sources::{Source, SourcePermit};
 use super::worker_context::WorkerContext;
-use super::{ConnectFailure, ProxyReport, Rejection, Target};
+use super::{ConnectFailure, PoolTarget, ProxyReport, Rejection};
 use chinthe_core::Time;
 use chinthe_wire::proxy_header::{self, Header};
 
@@ -761,7 +761,7 @@ impl Connection {
         };
         let target = attempt.target;
         let started = attempt.started;
-        let Target {
+        let PoolTarget {
             backend, address, ..
         } = target;
         if !context.keeps_port(self.service) {

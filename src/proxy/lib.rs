@@ -67,7 +67,7 @@ use mio::Waker;
 use socket2::Socket;
 
 pub use backend_selection::turns;
-pub use chinthe_core::{Pool, Pools, Target};
+pub use chinthe_core::{Pool, PoolTarget, Pools};
 pub use connection_record::{ConnectionRecord, End, Served};
 pub use counters::{
     BackendCounters, Bytes, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectWatch,

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::backend_selection::Load;
 use super::counters::WorkerCounters;
 use super::sources::SourceCounts;
-use super::{Plan, ServicePlan, Target};
+use super::{Plan, PoolTarget, ServicePlan};
 use chinthe_core::{BackendId, ServiceId, Time};
 
 /// All services since the start of the process.
@@ -112,7 +112,7 @@ impl ServiceTable {
             .collect()
     }
 
-    pub(super) fn load(&mut self, target: &Target) -> Arc<Load> {
+    pub(super) fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
         Arc::clone(
             self.loads
                 .entry((target.backend, target.address))

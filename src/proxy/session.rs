@@ -18,7 +18,9 @@ use super::counters::WorkerBackendCounters;
 use super::service_table::ServiceIndex;
 use super::sources::SourcePermit;
 use super::worker_context::WorkerContext;
-use super::{Bytes, ConnectFailure, ConnectionRecord, End, Rejection, Served, Target, datagram};
+use super::{
+    Bytes, ConnectFailure, ConnectionRecord, End, PoolTarget, Rejection, Served, datagram,
+};
 use chinthe_core::Time;
 
 /// Datagrams from one socket before the others get their turn.
@@ -64,7 +66,7 @@ pub(super) struct Session {
 /// The backend's side of a session.
 #[derive(Debug)]
 struct Backend {
-    target: Target,
+    target: PoolTarget,
     socket: UdpSocket,
     counters: Arc<WorkerBackendCounters>,
     permit: BackendPermit,

@@ -15,7 +15,8 @@ use super::flow::TransferBuffers;
 use super::service_table::{ServiceIndex, WorkerPlan};
 use super::sources::{Source, SourceLimits, SourcePermit};
 use super::{
-    ConnectFailure, ProxyReport, Rejection, ServicePlan, Target, WorkerConfig, WorkerShared, now,
+    ConnectFailure, PoolTarget, ProxyReport, Rejection, ServicePlan, WorkerConfig, WorkerShared,
+    now,
 };
 use chinthe_config::{IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId, Time};
@@ -127,7 +128,7 @@ impl WorkerContext {
     pub(super) fn destination(
         &self,
         service: ServiceIndex,
-        target: &Target,
+        target: &PoolTarget,
         frontend: impl FnOnce() -> Option<SocketAddr>,
     ) -> SocketAddr {
         let mut address = target.address;
@@ -299,7 +300,7 @@ impl WorkerContext {
     /// Counts an established connection. `Relay::close` gives the permit back through the result.
     pub(super) fn count_connection(
         &mut self,
-        target: &Target,
+        target: &PoolTarget,
         permit: BackendPermit,
     ) -> Arc<TargetCounters> {
         let load = permit.keep();
@@ -338,10 +339,10 @@ impl WorkerContext {
     pub(super) fn report_connect_failure(
         &self,
         service: ServiceIndex,
-        target: Target,
+        target: PoolTarget,
         reason: ConnectFailure,
     ) {
-        let Target {
+        let PoolTarget {
             backend, address, ..
         } = target;
         if let Some(counters) = self.backend_counters(backend) {

@@ -22,10 +22,10 @@ pub struct Pool {
     /// How the backends share the connections.
     pub balance: Balance,
     /// The addresses that share the connections by weight. A target with weight 0 receives none.
-    pub targets: Vec<Target>,
+    pub targets: Vec<PoolTarget>,
     /// Backends whose health checks succeed although clients' connections to them failed. They are
     /// used in this order, without weights, while no target can take a connection.
-    pub fallback: Vec<Target>,
+    pub fallback: Vec<PoolTarget>,
     /// A backend hasn't been checked yet. Clients without another backend wait for its first
     /// result.
     pub has_unchecked: bool,
@@ -63,7 +63,7 @@ impl Pool {
 
 /// An address of a backend that may receive new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Target {
+pub struct PoolTarget {
     /// The backend's id.
     pub backend: BackendId,
     /// Where the backend listens.
@@ -80,7 +80,7 @@ pub struct Target {
     pub is_unchecked: bool,
 }
 
-impl Target {
+impl PoolTarget {
     /// A checked target without a connection limit or a PROXY header.
     pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
         Self {
@@ -215,10 +215,10 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
     for backend in backends.iter().filter(|backend| backend.weight() > 0) {
         let settings = backend.settings();
         has_unchecked |= backend.is_unchecked();
-        let target = |address| Target {
+        let target = |address| PoolTarget {
             max_connections: backend.max_connections(address),
             proxy_header: settings.proxy_header,
-            ..Target::new(settings.id, address, backend.weight())
+            ..PoolTarget::new(settings.id, address, backend.weight())
         };
         let parts = match settings.address {
             // The backend has no health check to wait for. Use it at once, so that the first
@@ -231,7 +231,7 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
         for (address, part, is_unchecked) in parts {
             has_unchecked |= is_unchecked;
             targets.push((
-                Target {
+                PoolTarget {
                     is_unchecked,
                     ..target(address)
                 },
@@ -287,7 +287,7 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
 }
 
 /// Scales fractional weights to integers, which the proxy needs.
-fn with_whole_weights(targets: &[(Target, f64)]) -> Vec<Target> {
+fn with_whole_weights(targets: &[(PoolTarget, f64)]) -> Vec<PoolTarget> {
     /// The largest weight after scaling. 240 has many divisors, so that a backend with two to six
     /// addresses gets exactly as many connections as one with one address.
     const LARGEST: f64 = 240.0;
@@ -297,7 +297,7 @@ fn with_whole_weights(targets: &[(Target, f64)]) -> Vec<Target> {
         .fold(0.0, f64::max);
     let is_whole = targets.iter().all(|(.., weight)| weight.fract() == 0.0);
     let scale = if is_whole { 1.0 } else { LARGEST / largest };
-    let target = |(target, weight): &(Target, f64)| Target {
+    let target = |(target, weight): &(PoolTarget, f64)| PoolTarget {
         weight: (weight * scale).round().max(1.0) as u16,
         ..*target
     };

@@ -6,7 +6,7 @@ use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, Service, Setup, connect, exchange_byte, read_to_end, settings,
     targets, wait_until,
 };
-use crate::{Pool, Target};
+use crate::{Pool, PoolTarget};
 use chinthe_config::{self as config, Timeouts};
 
 #[test]
@@ -177,7 +177,7 @@ fn clients_wait_until_a_backend_has_a_free_place() {
         ..Setup::default()
     }
     .start(&backends);
-    let limited = |target: Target| Target {
+    let limited = |target: PoolTarget| PoolTarget {
         max_connections: Some(2),
         ..target
     };

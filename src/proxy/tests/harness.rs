@@ -13,8 +13,8 @@ use rustix::event::{PollFd, PollFlags, poll};
 use socket2::SockRef;
 
 use crate::{
-    BackendCounters, ConnectionRecord, Counters, Plan, Pool, Pools, Proxy, ProxyReport,
-    ServiceCounters, ServicePlan, SourceLimits, Target, listen,
+    BackendCounters, ConnectionRecord, Counters, Plan, Pool, PoolTarget, Pools, Proxy, ProxyReport,
+    ServiceCounters, ServicePlan, SourceLimits, listen,
 };
 use chinthe_config::{self as config, IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
@@ -135,9 +135,9 @@ impl Setup {
 }
 
 /// Targets with these addresses and weights. Their backend ids are 0, 1, 2 and so on.
-pub(super) fn targets(backends: &[(SocketAddr, u16)]) -> Vec<Target> {
+pub(super) fn targets(backends: &[(SocketAddr, u16)]) -> Vec<PoolTarget> {
     let target = |(id, (address, weight)): (u64, &(SocketAddr, u16))| {
-        Target::new(BackendId(id), *address, *weight)
+        PoolTarget::new(BackendId(id), *address, *weight)
     };
     (0..).zip(backends).map(target).collect()
 }

@@ -10,7 +10,7 @@ use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end,
     wait_until,
 };
-use crate::{Listeners, Plan, Pool, Pools, ServicePlan, SourceLimits, Target, listen};
+use crate::{Listeners, Plan, Pool, PoolTarget, Pools, ServicePlan, SourceLimits, listen};
 use chinthe_config::Timeouts;
 use chinthe_core::{BackendId, ServiceId};
 
@@ -21,8 +21,8 @@ fn plan(
     timeouts: Timeouts,
     max_connections: Option<usize>,
 ) -> (Plan, Pools) {
-    let target = |(id, address): &(u64, SocketAddr)| Target::new(BackendId(*id), *address, 1);
-    let targets: Vec<Target> = backends.iter().map(target).collect();
+    let target = |(id, address): &(u64, SocketAddr)| PoolTarget::new(BackendId(*id), *address, 1);
+    let targets: Vec<PoolTarget> = backends.iter().map(target).collect();
     let backends = targets.iter().map(|target| target.backend).collect();
     let service = ServicePlan {
         id,

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use socket2::{Domain, Socket, Type};
 
 use super::harness::{Backend, LONG, SERVICE, Service, Setup, exchange_byte, targets, wait_until};
-use crate::{Pool, ProxyReport, Rejection, Source, Target};
+use crate::{Pool, PoolTarget, ProxyReport, Rejection, Source};
 use chinthe_config::{IpNet, ProxyHeader};
 use chinthe_wire::proxy_header;
 
@@ -174,7 +174,7 @@ fn a_backend_learns_the_clients_address_by_a_header() {
     for header in [ProxyHeader::V1, ProxyHeader::V2] {
         let targets = targets(&[(echo.address, 1)])
             .into_iter()
-            .map(|target| Target {
+            .map(|target| PoolTarget {
                 proxy_header: Some(header),
                 ..target
             });

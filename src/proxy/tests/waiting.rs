@@ -8,7 +8,7 @@ use super::harness::{
     Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets,
     wait_until,
 };
-use crate::{Pool, ProxyReport, Rejection, Target};
+use crate::{Pool, PoolTarget, ProxyReport, Rejection};
 use chinthe_config::Timeouts;
 
 /// A service whose backends have not been checked yet.
@@ -198,7 +198,7 @@ fn clients_that_wait_are_served_when_another_client_reaches_the_backend_again() 
 fn a_client_that_a_backend_has_refused_does_not_try_it_again_and_again_while_it_has_free_places() {
     let (address, _socket) = refusing();
     let service = with_queue_timeout(LONG).start(&[]);
-    let target = Target {
+    let target = PoolTarget {
         max_connections: Some(1),
         ..targets(&[(address, 1)])[0]
     };

@@ -51,7 +51,7 @@ const SEE_LOG: &str = "see the log of that node";
 
 /// Where a node's admin server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum ServerAddress {
     /// A Unix socket on this host.
     Socket(PathBuf),
     /// Host and port of a server without TLS.
@@ -60,7 +60,7 @@ pub enum Target {
     Tls(String, u16, PathBuf),
 }
 
-impl FromStr for Target {
+impl FromStr for ServerAddress {
     type Err = Failure;
 
     /// Reads `http://HOST:PORT` or `https://HOST:PORT`. Scheme and port are optional.
@@ -99,7 +99,7 @@ impl FromStr for Target {
     }
 }
 
-impl Display for Target {
+impl Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Socket(path) => write!(f, "{}", path.display()),
@@ -125,7 +125,7 @@ pub enum ClientError {
     #[error("the node at `{target}` {}", refusal(*.status, .detail))]
     Refused {
         /// The admin server that has replied.
-        target: Target,
+        target: ServerAddress,
         /// The status of the reply.
         status: StatusCode,
         /// The reason that the node gives; empty if it gives none.
@@ -161,7 +161,7 @@ impl From<ClientError> for ErrorReport {
 }
 
 /// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
-pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
+pub fn fetch_status(target: &ServerAddress) -> Result<(String, Status), ClientError> {
     let json = get(target, "/api/v1/status")?;
     let status = parse(target, &json)?;
     Ok((json, status))
@@ -169,7 +169,7 @@ pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
 
 /// Gets the open connections of one service, or of all, as JSON and parsed. Blocks for up to 5 s.
 pub fn fetch_connections(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     service: Option<&str>,
 ) -> Result<(String, ConnectionList), ClientError> {
@@ -184,7 +184,7 @@ pub fn fetch_connections(
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
 pub fn adopt(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     order: &AdoptRequest,
 ) -> Result<String, ClientError> {
@@ -197,14 +197,14 @@ pub fn adopt(
 }
 
 /// Gets the events that the node stores. Blocks for up to 5 s.
-pub fn fetch_events(target: &Target) -> Result<EventList, ClientError> {
+pub fn fetch_events(target: &ServerAddress) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)
 }
 
 /// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. Without an answer
 /// the override may be set or not.
 pub fn set_override(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     order: &OverrideRequest,
 ) -> Result<OverrideList, ClientError> {
@@ -224,7 +224,7 @@ pub fn set_override(
 /// Reloads the configuration of a node, or of the cluster. Blocks for up to 33 s.
 /// Without an answer the node may have reloaded or not.
 pub fn reload(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     scope: &ReloadScope,
 ) -> Result<Reloaded, ClientError> {
@@ -246,7 +246,7 @@ pub fn reload(
 /// Upgrades a node: replaces its daemon by the installed binary. With `if_new`, the node only
 /// reloads if that binary is already running.
 pub fn upgrade(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     if_new: bool,
 ) -> Result<Reloaded, ClientError> {
@@ -260,7 +260,7 @@ pub fn upgrade(
 
 fn request_change<T: DeserializeOwned>(
     limit: Duration,
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     path: &str,
 ) -> Result<T, ClientError> {
@@ -282,7 +282,7 @@ fn request_change<T: DeserializeOwned>(
 /// Follows a node's event stream, and passes each event with an id above `after` to `handle`.
 /// Blocks until `handle` returns `Break`, or the stream fails.
 pub fn follow_events(
-    target: &Target,
+    target: &ServerAddress,
     after: u64,
     mut handle: impl FnMut(Event) -> ControlFlow<()>,
 ) -> Result<(), ClientError> {
@@ -323,11 +323,11 @@ fn with_token(request: request::Builder, token: Option<&str>) -> request::Builde
     }
 }
 
-fn parse<T: DeserializeOwned>(target: &Target, json: &str) -> Result<T, ClientError> {
+fn parse<T: DeserializeOwned>(target: &ServerAddress, json: &str) -> Result<T, ClientError> {
     serde_json::from_str(json).map_err(|error| not_a_node(target, &error))
 }
 
-fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
+fn not_a_node(target: &ServerAddress, error: &dyn Display) -> ClientError {
     let hint = "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
     Failure::new(
         format!("the server at `{target}` is not a chinthe node: {error}"),
@@ -336,7 +336,7 @@ fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
     .into()
 }
 
-fn no_answer(target: &Target) -> ClientError {
+fn no_answer(target: &ServerAddress) -> ClientError {
     Failure::new(format!("the node at `{target}` does not answer"), SEE_LOG).into()
 }
 
@@ -347,14 +347,14 @@ fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, Clien
         .map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?
 }
 
-fn get(target: &Target, path: &str) -> Result<String, ClientError> {
+fn get(target: &ServerAddress, path: &str) -> Result<String, ClientError> {
     request(REQUEST_TIMEOUT, target, Request::get(path), String::new())
 }
 
 /// Sends one request, and returns the complete body of its reply.
 fn request(
     limit: Duration,
-    target: &Target,
+    target: &ServerAddress,
     request: request::Builder,
     body: String,
 ) -> Result<String, ClientError> {
@@ -369,7 +369,10 @@ fn request(
     })
 }
 
-async fn read_body(target: &Target, reply: Response<Incoming>) -> Result<Bytes, ClientError> {
+async fn read_body(
+    target: &ServerAddress,
+    reply: Response<Incoming>,
+) -> Result<Bytes, ClientError> {
     let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
     Ok(body.map_err(|error| not_a_node(target, &error))?.to_bytes())
 }
@@ -379,13 +382,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection for S {}
 
 /// Connects and sends a request. Returns the reply if its status is 200.
 async fn send(
-    target: &Target,
+    target: &ServerAddress,
     request: request::Builder,
     body: String,
 ) -> Result<Response<Incoming>, ClientError> {
     let unreachable = |error| connect_error(target, &error);
     let (host, stream): (&str, Box<dyn Connection>) = match target {
-        Target::Socket(path) => {
+        ServerAddress::Socket(path) => {
             let socket = chinthe_config::files::Handle::of(path).map_err(unreachable)?;
             (
                 "localhost",
@@ -396,11 +399,11 @@ async fn send(
                 ),
             )
         }
-        Target::Tcp(host, port) | Target::Tls(host, port, _) => {
+        ServerAddress::Tcp(host, port) | ServerAddress::Tls(host, port, _) => {
             let stream = TcpStream::connect((host.as_str(), *port))
                 .await
                 .map_err(unreachable)?;
-            if let Target::Tls(.., ca_file) = target {
+            if let ServerAddress::Tls(.., ca_file) = target {
                 let stream = tls::connect(stream, host, ca_file).await;
                 (host, Box::new(stream.map_err(unreachable)?))
             } else {
@@ -421,7 +424,7 @@ async fn send(
         .send_request(request)
         .await
         .map_err(|error| match target {
-            Target::Socket(_) if !error.is_parse() => Failure::new(
+            ServerAddress::Socket(_) if !error.is_parse() => Failure::new(
                 format!("the daemon at `{target}` has ended before it answered"),
                 SEE_LOG,
             )
@@ -449,7 +452,7 @@ fn refusal(status: StatusCode, detail: &str) -> String {
     }
 }
 
-fn connect_error(target: &Target, error: &io::Error) -> Failure {
+fn connect_error(target: &ServerAddress, error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -462,13 +465,13 @@ fn connect_error(target: &Target, error: &io::Error) -> Failure {
         _ if error.kind() == io::ErrorKind::PermissionDenied => {
             "run this command as root or as a member of the daemon's group, or use `--admin http://HOST:7781`"
         }
-        Target::Socket(_) => {
+        ServerAddress::Socket(_) => {
             "check that chinthe runs on this host, or ask another node with `--admin http://HOST:7781`"
         }
-        Target::Tcp(..) => {
+        ServerAddress::Tcp(..) => {
             "check that chinthe runs there, and that its `admin.listen` is reachable from this host"
         }
-        Target::Tls(..) => {
+        ServerAddress::Tls(..) => {
             "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
         }
     };
@@ -512,8 +515,8 @@ mod tests {
     use super::*;
     use crate::status;
 
-    fn tcp(host: &str, port: u16) -> Target {
-        Target::Tcp(host.to_owned(), port)
+    fn tcp(host: &str, port: u16) -> ServerAddress {
+        ServerAddress::Tcp(host.to_owned(), port)
     }
 
     #[test]
@@ -535,7 +538,7 @@ mod tests {
             "http://ha1?x",
             "a b",
         ] {
-            assert!(text.parse::<Target>().is_err(), "{text}");
+            assert!(text.parse::<ServerAddress>().is_err(), "{text}");
         }
     }
 
@@ -608,7 +611,7 @@ mod tests {
     fn a_missing_socket_is_an_error_with_a_hint() {
         let missing =
             std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
-        let error = fetch_status(&Target::Socket(missing)).expect_err("there is no socket");
+        let error = fetch_status(&ServerAddress::Socket(missing)).expect_err("there is no socket");
         let ClientError::Failed(Failure { message, hint }) = error else {
             panic!("{error}")
         };

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use chinthe_config::{self as config, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
-use chinthe_proxy::{Plan, Pool, Pools, Proxy, ServicePlan, SourceLimits, Target, listen};
+use chinthe_proxy::{Plan, Pool, PoolTarget, Pools, Proxy, ServicePlan, SourceLimits, listen};
 
 use crate::contenders::{is_installed, missing};
 use crate::load::{ANSWER, REQUEST};
@@ -249,7 +249,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
         |_| {},
         |_| {},
     )?;
-    let target = Target::new(BACKEND, backend.parse()?, 1);
+    let target = PoolTarget::new(BACKEND, backend.parse()?, 1);
     let pool = Pool {
         targets: vec![target],
         ..Pool::default()

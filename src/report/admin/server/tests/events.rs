@@ -56,7 +56,7 @@ fn read_ids(reader: &mut impl BufRead, count: usize) -> Vec<u64> {
 #[test]
 fn the_list_has_all_events_or_those_after_an_id() {
     let server = Server::start("events");
-    let events = fetch_events(&Target::Socket(server.socket.clone())).expect("a list");
+    let events = fetch_events(&ServerAddress::Socket(server.socket.clone())).expect("a list");
     assert_eq!(
         (ids(&events), events.dropped, events.node.as_str()),
         (vec![101, 102, 103], 5, "ha1")
@@ -91,7 +91,7 @@ fn the_stream_continues_after_the_last_event_id() {
 #[test]
 fn the_client_follows_the_stream_until_its_handler_breaks() {
     let server = Server::start("follow");
-    let target = Target::Tcp("127.0.0.1".to_owned(), server.port);
+    let target = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port);
     let mut received = Vec::new();
     let result = follow_events(&target, 0, |event| {
         received.push(event.id);
@@ -137,7 +137,7 @@ fn too_many_subscribers_over_tcp_are_refused_and_all_others_are_served() {
         .count();
     assert_eq!(refused, 1);
     let mut first = None;
-    let followed = follow_events(&Target::Socket(server.socket.clone()), 0, |event| {
+    let followed = follow_events(&ServerAddress::Socket(server.socket.clone()), 0, |event| {
         first = Some(event.id);
         ControlFlow::Break(())
     });

@@ -245,8 +245,8 @@ fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
         settings: vec![OverrideSetting::State(AdminState::Drain)],
         duration: None,
     };
-    let socket = Target::Socket(server.socket.clone());
-    let tcp = Target::Tcp("127.0.0.1".to_owned(), server.port);
+    let socket = ServerAddress::Socket(server.socket.clone());
+    let tcp = ServerAddress::Tcp("127.0.0.1".to_owned(), server.port);
     assert_eq!(
         set_override(&socket, None, &drain("ha1")).expect("it is set"),
         drained("ha1")

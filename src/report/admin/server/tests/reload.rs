@@ -39,7 +39,7 @@ fn post(headers: &str, body: &str) -> String {
 #[test]
 fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
     let server = Server::start("reload");
-    let target = Target::Socket(server.socket.clone());
+    let target = ServerAddress::Socket(server.socket.clone());
     assert_eq!(
         crate::admin::reload(
             &target,
@@ -62,7 +62,7 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
 #[test]
 fn the_client_gets_the_whole_report_about_an_invalid_file() {
     let server = overrides::with_token("reload-refused");
-    let target = Target::Tcp("127.0.0.1".into(), server.port);
+    let target = ServerAddress::Tcp("127.0.0.1".into(), server.port);
     match crate::admin::reload(&target, Some(overrides::TOKEN), &ReloadScope::Node) {
         Err(ClientError::Declined(report)) => assert_eq!(report.to_string(), REPORT.trim_end()),
         other => panic!("{other:?}"),
