@@ -17,7 +17,7 @@ use chinthe_config::{
     SpreadPorts, VipAddress,
 };
 use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
-use chinthe_core::supervisor::{Action, Supervisor};
+use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
 use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareOwner, clock};
@@ -359,12 +359,12 @@ impl GuardSupervisor {
     }
 
     /// Carries out a decision of the supervisor. True if a new guard has started.
-    pub(super) fn carry_out(&mut self, action: Action, core: &mut Core) -> bool {
+    pub(super) fn carry_out(&mut self, action: SupervisorAction, core: &mut Core) -> bool {
         match action {
-            Action::Ask => self.order(&Order::RequestHeartbeat),
-            Action::KillHung => self.kill(Some(&GuardError::Hung)),
-            Action::KillOutdated => self.kill(None),
-            Action::Start(inherited) => {
+            SupervisorAction::Ask => self.order(&Order::RequestHeartbeat),
+            SupervisorAction::KillHung => self.kill(Some(&GuardError::Hung)),
+            SupervisorAction::KillOutdated => self.kill(None),
+            SupervisorAction::Start(inherited) => {
                 let Err(error) = self.start_guard(&inherited, core) else {
                     return true;
                 };
@@ -596,7 +596,7 @@ mod tests {
     ) -> BTreeMap<VipId, InheritedHold> {
         supervisor.lose(now);
         let at = supervisor.next_deadline().expect("a guard is missing");
-        let Some(Action::Start(holds)) = supervisor.next_action(core, at, at) else {
+        let Some(SupervisorAction::Start(holds)) = supervisor.next_action(core, at, at) else {
             panic!("no start")
         };
         holds
@@ -641,7 +641,7 @@ mod tests {
         assert_eq!(supervisor.next_action(&mut core, now + timeout, end), None);
         assert_eq!(
             supervisor.next_action(&mut core, end, end),
-            Some(Action::KillHung)
+            Some(SupervisorAction::KillHung)
         );
     }
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use chinthe_core::guard::{self, Report, VipOrder};
 use chinthe_core::paths::{Check, Outcome};
-use chinthe_core::round::{Round, Step};
-use chinthe_core::supervisor::{Action, Supervisor};
+use chinthe_core::round::{Round, RoundStep};
+use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::{Core, Input, Message, Output, Time, VipId, VipState};
 
 use crate::actions::CHANNEL_DELAY;
@@ -31,7 +31,7 @@ pub(crate) struct Daemon {
     pub(crate) supervisor: Supervisor,
     round: Round,
     /// The step before which the process has paused.
-    pending: Option<Step>,
+    pending: Option<RoundStep>,
     /// This round has had one of the [`steps`].
     pub(crate) has_had_step: bool,
     /// The inputs and the outputs of this round.
@@ -126,23 +126,23 @@ impl World {
                 return;
             };
             match step {
-                Step::ReadGuard => self.read_guard(index),
-                Step::ReadPeers => self.read_peers(index),
-                Step::ReadOthers => {
+                RoundStep::ReadGuard => self.read_guard(index),
+                RoundStep::ReadPeers => self.read_peers(index),
+                RoundStep::ReadOthers => {
                     self.read_inputs(index);
                     self.check_skipped_vips(index);
                 }
-                Step::Output(output) => self.carry_out(index, output),
-                Step::SendOrders => self.send_orders(index),
-                Step::Guard(action) => self.supervise_guard(index, action),
-                Step::Paused(_) | Step::Report | Step::CloseListeners => {}
-                Step::LeaveGossip => self.leave_gossip(index),
-                Step::Exit => {
+                RoundStep::Output(output) => self.carry_out(index, output),
+                RoundStep::SendOrders => self.send_orders(index),
+                RoundStep::Guard(action) => self.supervise_guard(index, action),
+                RoundStep::Paused(_) | RoundStep::Report | RoundStep::CloseListeners => {}
+                RoundStep::LeaveGossip => self.leave_gossip(index),
+                RoundStep::Exit => {
                     self.trace
                         .note(self.now, || format!("n{} has stopped", index + 1));
                     self.end_daemon(index);
                 }
-                Step::Sleep(deadline) => {
+                RoundStep::Sleep(deadline) => {
                     rounds += 1;
                     if self.sleep(index, deadline, rounds) {
                         return;
@@ -153,7 +153,7 @@ impl World {
     }
 
     /// `None` if the process stops before the step. Simulated gossip needs no time to leave.
-    fn next_step(&mut self, index: usize) -> Option<Step> {
+    fn next_step(&mut self, index: usize) -> Option<RoundStep> {
         let local = self.local(index);
         let Daemon {
             round,
@@ -170,7 +170,7 @@ impl World {
             return Some(step);
         }
         let what = self.name_of(index, &step);
-        let name = what.or((step == Step::ReadOthers).then_some("decision"));
+        let name = what.or((step == RoundStep::ReadOthers).then_some("decision"));
         let reached = name.map(|what| steps::Step {
             machine: index,
             place: Place::Daemon,
@@ -254,18 +254,18 @@ impl World {
         }
     }
 
-    fn supervise_guard(&mut self, index: usize, action: Action) {
+    fn supervise_guard(&mut self, index: usize, action: SupervisorAction) {
         let daemon = self.daemon_mut(index);
         match action {
-            Action::Ask => daemon.is_asking = true,
-            Action::Start(holds) => self.start_next_guard(index, &holds),
-            Action::KillHung | Action::KillOutdated => {
+            SupervisorAction::Ask => daemon.is_asking = true,
+            SupervisorAction::Start(holds) => self.start_next_guard(index, &holds),
+            SupervisorAction::KillHung | SupervisorAction::KillOutdated => {
                 daemon.guard = None;
                 daemon.guard_lost = false;
                 daemon.reports.clear();
                 self.trace
                     .note(self.now, || format!("n{} gives its guard up", index + 1));
-                if action == Action::KillHung {
+                if action == SupervisorAction::KillHung {
                     self.with_invariants(|invariants, world| {
                         invariants.check_hung_guard(world, index);
                     });

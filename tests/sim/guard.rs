@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chinthe_core::guard::{self, Action, Guard, GuardVip, GuardedVip, Report, VipOrder, VipReport};
+use chinthe_core::guard::{
+    self, Guard, GuardAction, GuardVip, GuardedVip, Report, VipOrder, VipReport,
+};
 use chinthe_core::timing::{FENCE_MARGIN, GUARD_HEARTBEAT, Timing};
 use chinthe_core::{LinkState, Time, VipId};
 
@@ -62,7 +64,7 @@ pub(crate) struct GuardProcess {
 /// An action between the guard's decision and its effect.
 #[derive(Debug, Clone)]
 struct Call {
-    action: Action,
+    action: GuardAction,
     /// By the machine's clock.
     decided_at: Time,
     /// The other times are in simulation time.
@@ -203,21 +205,21 @@ impl GuardProcess {
     }
 
     /// Whether the process waits for the kernel during an action.
-    fn waits_for_kernel(&self, action: &Action) -> bool {
+    fn waits_for_kernel(&self, action: &GuardAction) -> bool {
         match action {
-            Action::UpdateMoveRules => {
+            GuardAction::UpdateMoveRules => {
                 !self.needed_move_rules().eq(self.move_rules.iter().copied())
             }
-            Action::OpenFence(_)
-            | Action::ExtendFence(_)
-            | Action::CloseFence(_)
-            | Action::UninstallFence(_) => self.has_fence,
-            Action::InstallFence
-            | Action::ReadInterfaces
-            | Action::RemoveLeftovers(_)
-            | Action::AddAddresses(_)
-            | Action::RemoveAddresses(_)
-            | Action::RemoveFromLoopback(_) => true,
+            GuardAction::OpenFence(_)
+            | GuardAction::ExtendFence(_)
+            | GuardAction::CloseFence(_)
+            | GuardAction::UninstallFence(_) => self.has_fence,
+            GuardAction::InstallFence
+            | GuardAction::ReadInterfaces
+            | GuardAction::RemoveLeftovers(_)
+            | GuardAction::AddAddresses(_)
+            | GuardAction::RemoveAddresses(_)
+            | GuardAction::RemoveFromLoopback(_) => true,
             _ => false,
         }
     }
@@ -321,23 +323,30 @@ impl World {
     }
 
     /// Begins an action. The process can stall before its effect, or after it.
-    fn begin(&mut self, index: usize, process: &mut GuardProcess, action: Action, local: Time) {
+    fn begin(
+        &mut self,
+        index: usize,
+        process: &mut GuardProcess,
+        action: GuardAction,
+        local: Time,
+    ) {
         let now = self.now;
         let kernel = &self.machines[index].kernel;
         let waits = process.waits_for_kernel(&action);
         let ends_at = match &action {
-            Action::Pause(time) => now + *time,
-            Action::Ping(_, range) | Action::Probe(_, range, _) => {
+            GuardAction::Pause(time) => now + *time,
+            GuardAction::Ping(_, range) | GuardAction::Probe(_, range, _) => {
                 now + kernel.packet_time * range.len() as u32
             }
-            Action::AwaitRenewal => process
+            GuardAction::AwaitRenewal => process
                 .renewal
                 .as_ref()
                 .map_or(now, |(call, _)| call.ends_at),
             _ if waits && !kernel.delay.is_zero() => now + self.random.up_to(kernel.delay),
             _ => now,
         };
-        let heartbeat_at = (waits || action == Action::AwaitRenewal).then(|| now + GUARD_HEARTBEAT);
+        let heartbeat_at =
+            (waits || action == GuardAction::AwaitRenewal).then(|| now + GUARD_HEARTBEAT);
         let call = Call {
             action,
             decided_at: local,
@@ -368,7 +377,7 @@ impl World {
         }
         self.finish(index, process, call, &[]);
         if process.stopped {
-            let action = Action::Pause(Duration::ZERO);
+            let action = GuardAction::Pause(Duration::ZERO);
             process.call = Some(Call {
                 action,
                 decided_at: local,
@@ -395,10 +404,10 @@ impl World {
         }
         let silent: Vec<(usize, usize)> = match call.action {
             // These actions are frequent, or are meant to let the kernel answer.
-            Action::Report(_)
-            | Action::Ping(..)
-            | Action::Probe(..)
-            | Action::UninstallFence(Some(_)) => Vec::new(),
+            GuardAction::Report(_)
+            | GuardAction::Ping(..)
+            | GuardAction::Probe(..)
+            | GuardAction::UninstallFence(Some(_)) => Vec::new(),
             _ => process
                 .addresses_of(0..process.guard.vips().len())
                 .filter(|(_, address)| !machine.kernel.answers(*address))
@@ -406,9 +415,9 @@ impl World {
         };
         // A renewal lets the kernel answer only if it replaces rules that the kernel has refused to
         // remove.
-        let is_repetition = matches!(call.action, Action::Renew(_));
-        let adds_addresses = matches!(call.action, Action::AddAddresses(_));
-        if let Action::OpenFence(_) = call.action {
+        let is_repetition = matches!(call.action, GuardAction::Renew(_));
+        let adds_addresses = matches!(call.action, GuardAction::AddAddresses(_));
+        if let GuardAction::OpenFence(_) = call.action {
             process.has_opened_late = now.since(call.begins_at) > FENCE_MARGIN;
         }
         let local = self.local(index);
@@ -464,7 +473,13 @@ impl World {
 
 /// The actions of the guards.
 impl World {
-    fn act(&mut self, index: usize, process: &mut GuardProcess, action: Action, decided_at: Time) {
+    fn act(
+        &mut self,
+        index: usize,
+        process: &mut GuardProcess,
+        action: GuardAction,
+        decided_at: Time,
+    ) {
         let now = self.now;
         let local = self.local(index);
         let all = 0..process.guard.vips().len();
@@ -474,10 +489,10 @@ impl World {
         }
         let kernel = &mut self.machines[index].kernel;
         match action {
-            Action::Report(report) => process.reports.push(report),
-            Action::SendReports => self.send_reports(index, process),
-            Action::ReportInterfaces => self.read_interface(index, process),
-            Action::ReadInterfaces => {
+            GuardAction::Report(report) => process.reports.push(report),
+            GuardAction::SendReports => self.send_reports(index, process),
+            GuardAction::ReportInterfaces => self.read_interface(index, process),
+            GuardAction::ReadInterfaces => {
                 self.read_interface(index, process);
                 let unusable = all.filter(|_| !self.machines[index].link).collect();
                 process
@@ -485,7 +500,7 @@ impl World {
                     .handle(guard::Event::Finished(unusable), local);
             }
 
-            Action::RemoveLeftovers(vips) => {
+            GuardAction::RemoveLeftovers(vips) => {
                 if kernel.refuses == Some(Request::RemoveAddress) && !vips.is_empty() {
                     process.has_ended = true;
                     return process.reports.push(Report::Refused {
@@ -517,28 +532,28 @@ impl World {
                     kernel.set(extra, Entry::LoopbackAddress, None, now);
                 }
             }
-            Action::AddAddresses(vips) => {
+            GuardAction::AddAddresses(vips) => {
                 let refused = self.lease(index, process, &process.entries(&vips));
                 process.guard.handle(guard::Event::Finished(refused), local);
             }
-            Action::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
-            Action::RemoveFromLoopback(vips) => {
+            GuardAction::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
+            GuardAction::RemoveFromLoopback(vips) => {
                 self.remove(index, process, vips, Entry::LoopbackAddress);
             }
-            Action::Renew(vips) => self.renew(index, process, &vips, decided_at),
-            Action::UpdateMoveRules if process.waits_for_kernel(&action) => {
+            GuardAction::Renew(vips) => self.renew(index, process, &vips, decided_at),
+            GuardAction::UpdateMoveRules if process.waits_for_kernel(&action) => {
                 self.write_move_rules(index, process);
             }
 
-            Action::InstallFence if self.common.fenced => {
+            GuardAction::InstallFence if self.common.fenced => {
                 self.open_fence(index, process, all, local);
                 process.has_fence = true;
                 process.reports.push(Report::FenceInstalled);
             }
-            Action::OpenFence(vips) if process.has_fence => {
+            GuardAction::OpenFence(vips) if process.has_fence => {
                 self.open_fence(index, process, vips, decided_at);
             }
-            Action::ExtendFence(vips) if process.has_fence => {
+            GuardAction::ExtendFence(vips) if process.has_fence => {
                 for (vip, address) in process.addresses_of(vips) {
                     let open_for = process.guard.vips()[vip].fence_open_for(decided_at);
                     let end = open_for
@@ -547,17 +562,17 @@ impl World {
                     kernel.set(address, Entry::FenceExtension, end, now);
                 }
             }
-            Action::CloseFence(vips) if process.has_fence => {
+            GuardAction::CloseFence(vips) if process.has_fence => {
                 for (_, address) in process.addresses_of(vips) {
                     kernel.set_fence(address, None, now);
                 }
             }
-            Action::RemoveFence(vips) => {
+            GuardAction::RemoveFence(vips) => {
                 for (_, address) in process.addresses_of(vips) {
                     kernel.set(address, Entry::Fenced, None, now);
                 }
             }
-            Action::UninstallFence(blocked) => {
+            GuardAction::UninstallFence(blocked) => {
                 process
                     .addresses_of(all)
                     .for_each(|(_, address)| kernel.set(address, Entry::Fenced, None, now));
@@ -569,12 +584,14 @@ impl World {
                 }
             }
 
-            Action::Announce(vips) => process
+            GuardAction::Announce(vips) => process
                 .addresses_of(vips.into_iter().map(|(vip, _)| vip))
                 .for_each(|(_, address)| self.announce(index, address)),
-            Action::ReadAnswers => process.read_packets(local),
+            GuardAction::ReadAnswers => process.read_packets(local),
             // The first range stands for all addresses of the VIP.
-            Action::Probe(vip, range, target) if range.start == 0 && self.machines[index].link => {
+            GuardAction::Probe(vip, range, target)
+                if range.start == 0 && self.machines[index].link =>
+            {
                 self.traffic.broadcasts += usize::from(target.is_broadcast);
                 for to in (0..self.machines.len()).filter(|to| *to != index) {
                     for _ in 0..usize::from(target.is_broadcast)
@@ -586,8 +603,8 @@ impl World {
                     }
                 }
             }
-            Action::Probe(_, range, _) if range.start == 0 => self.record_loss("probe"),
-            Action::Resign(resignations) => {
+            GuardAction::Probe(_, range, _) if range.start == 0 => self.record_loss("probe"),
+            GuardAction::Resign(resignations) => {
                 for resignation in resignations {
                     let payload = Arc::new(Payload::Guard {
                         id: process.id,
@@ -596,17 +613,17 @@ impl World {
                     (0..self.machines.len()).for_each(|to| self.send(index, to, 0, 0, &payload));
                 }
             }
-            Action::Exit => process.has_ended = true,
-            Action::UpdateMoveRules
-            | Action::ResetConnections(_)
-            | Action::InstallFence
-            | Action::OpenFence(_)
-            | Action::ExtendFence(_)
-            | Action::CloseFence(_)
-            | Action::Probe(..)
-            | Action::Ping(..)
-            | Action::AwaitRenewal
-            | Action::Pause(_) => {}
+            GuardAction::Exit => process.has_ended = true,
+            GuardAction::UpdateMoveRules
+            | GuardAction::ResetConnections(_)
+            | GuardAction::InstallFence
+            | GuardAction::OpenFence(_)
+            | GuardAction::ExtendFence(_)
+            | GuardAction::CloseFence(_)
+            | GuardAction::Probe(..)
+            | GuardAction::Ping(..)
+            | GuardAction::AwaitRenewal
+            | GuardAction::Pause(_) => {}
         }
     }
 
@@ -731,7 +748,7 @@ impl World {
                 now + self.random.up_to(kernel.delay)
             };
             let call = Call {
-                action: Action::AwaitRenewal,
+                action: GuardAction::AwaitRenewal,
                 decided_at,
                 begins_at: now,
                 ends_at,

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::guard::{Action, VipOrder};
+use chinthe_core::guard::{GuardAction, VipOrder};
 use chinthe_core::{Message, Output, VipState, round};
 
 use crate::faults::Fault;
@@ -134,18 +134,22 @@ impl World {
 
     /// The name of what a daemon is about to do, if that is a step. After a round with steps, its
     /// sleep is one, too.
-    pub(crate) fn name_of(&mut self, index: usize, step: &round::Step) -> Option<&'static str> {
+    pub(crate) fn name_of(
+        &mut self,
+        index: usize,
+        step: &round::RoundStep,
+    ) -> Option<&'static str> {
         let name = match step {
-            round::Step::Output(Output::Advertise(advertisement)) => {
+            round::RoundStep::Output(Output::Advertise(advertisement)) => {
                 let vips = advertisement.vips.iter().map(|vip| (vip.state, vip.claims));
                 let is_new = !vips.eq(self.daemon_mut(index).advertised.iter().copied());
                 Some(message_name(&Message::Advertisement(advertisement.clone())))
                     .filter(|name| is_new || *name == "claim")
             }
-            round::Step::Output(Output::Send { to, message }) => {
+            round::RoundStep::Output(Output::Send { to, message }) => {
                 self.name_of_message(index, to.0 as usize, message)
             }
-            round::Step::Output(Output::Order(vip, order)) => match order {
+            round::RoundStep::Output(Output::Order(vip, order)) => match order {
                 VipOrder::Probe(..) => Some("probe"),
                 VipOrder::Hold { .. } => self
                     .daemon_mut(index)
@@ -156,7 +160,7 @@ impl World {
                 VipOrder::Release { .. } => Some("release"),
                 VipOrder::SetRing(_) | VipOrder::Route { .. } | VipOrder::Announce { .. } => None,
             },
-            round::Step::Sleep(_) => {
+            round::RoundStep::Sleep(_) => {
                 return std::mem::take(&mut self.daemon_mut(index).has_had_step).then_some("sleep");
             }
             _ => None,
@@ -204,13 +208,15 @@ pub(crate) fn message_name(message: &Message) -> &'static str {
 }
 
 /// The name of what a guard is about to do, if that is a step.
-pub(crate) fn name_of_action(action: &Action) -> Option<&'static str> {
+pub(crate) fn name_of_action(action: &GuardAction) -> Option<&'static str> {
     match action {
-        Action::Probe(_, _, target) if target.is_broadcast => Some("probe"),
-        Action::OpenFence(_) => Some("open-fence"),
-        Action::AddAddresses(_) => Some("add"),
-        Action::RemoveAddresses(_) => Some("remove"),
-        Action::Announce(vips) if vips.iter().any(|(_, is_first)| *is_first) => Some("announce"),
+        GuardAction::Probe(_, _, target) if target.is_broadcast => Some("probe"),
+        GuardAction::OpenFence(_) => Some("open-fence"),
+        GuardAction::AddAddresses(_) => Some("add"),
+        GuardAction::RemoveAddresses(_) => Some("remove"),
+        GuardAction::Announce(vips) if vips.iter().any(|(_, is_first)| *is_first) => {
+            Some("announce")
+        }
         _ => None,
     }
 }

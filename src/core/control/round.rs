@@ -30,7 +30,7 @@ const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 /// What the daemon has to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "most steps are outputs")]
-pub enum Step {
+pub enum RoundStep {
     /// The process has woken this much too late, so it has paused.
     Paused(Duration),
     /// [Record](Core::record) the inputs that follow from the guard's reports.
@@ -44,7 +44,7 @@ pub enum Step {
     /// Send the orders to the guard.
     SendOrders,
     /// Replace the guard, or ask it for a heartbeat.
-    Guard(supervisor::Action),
+    Guard(supervisor::SupervisorAction),
     /// All decisions of this round are carried out, so the driver can update status and gossip.
     Report,
     /// The node stops: accept no more clients.
@@ -90,32 +90,32 @@ impl Round {
 
     /// Returns the next step of the control loop. Call this when the last one is done.
     /// `has_left_gossip` is true once gossip has announced this node's leave, some time after
-    /// [`Step::LeaveGossip`].
+    /// [`RoundStep::LeaveGossip`].
     pub fn next_step(
         &mut self,
         core: &mut Core,
         supervisor: &mut Supervisor,
         has_left_gossip: bool,
         now: Time,
-    ) -> Step {
+    ) -> RoundStep {
         loop {
             if let Some(output) = core.poll_output() {
-                return Step::Output(output);
+                return RoundStep::Output(output);
             }
             let step;
             (step, self.phase) = match self.phase {
                 Phase::Wake => (self.wake(core, supervisor, now), Phase::ReadGuard),
-                Phase::ReadGuard => (Some(Step::ReadGuard), Phase::ReadPeers),
-                Phase::ReadPeers => (Some(Step::ReadPeers), Phase::ReadOthers),
-                Phase::ReadOthers => (Some(Step::ReadOthers), Phase::Decide),
+                Phase::ReadGuard => (Some(RoundStep::ReadGuard), Phase::ReadPeers),
+                Phase::ReadPeers => (Some(RoundStep::ReadPeers), Phase::ReadOthers),
+                Phase::ReadOthers => (Some(RoundStep::ReadOthers), Phase::Decide),
                 Phase::Decide => {
                     core.decide(self.woke_at);
                     (None, Phase::SendOrders)
                 }
-                Phase::SendOrders => (Some(Step::SendOrders), Phase::Supervise),
+                Phase::SendOrders => (Some(RoundStep::SendOrders), Phase::Supervise),
                 Phase::Supervise => match supervisor.next_action(core, self.woke_at, now) {
-                    Some(action) => (Some(Step::Guard(action)), Phase::SendOrders),
-                    None => (Some(Step::Report), Phase::Stop),
+                    Some(action) => (Some(RoundStep::Guard(action)), Phase::SendOrders),
+                    None => (Some(RoundStep::Report), Phase::Stop),
                 },
                 Phase::Stop => match self.continue_stop(core, has_left_gossip, now) {
                     Some(step) => (Some(step), Phase::Stop),
@@ -131,39 +131,49 @@ impl Round {
     /// Begins a round, and detects a process pause. The election is safe without knowing of one.
     /// But the guard may have paused too, and needs more time to reply, and the other nodes may
     /// have changed the ring.
-    fn wake(&mut self, core: &mut Core, supervisor: &mut Supervisor, now: Time) -> Option<Step> {
+    fn wake(
+        &mut self,
+        core: &mut Core,
+        supervisor: &mut Supervisor,
+        now: Time,
+    ) -> Option<RoundStep> {
         self.woke_at = now;
         let shortest = (core.interval() / 2).clamp(*SHORTEST_PAUSE.start(), *SHORTEST_PAUSE.end());
         let late = Some(now.since(self.deadline?)).filter(|late| *late > shortest)?;
         supervisor.extend_answer_time(now);
         core.record(Input::Paused(late), now);
-        Some(Step::Paused(late))
+        Some(RoundStep::Paused(late))
     }
 
-    fn sleep(&mut self, core: &Core, supervisor: &Supervisor, now: Time) -> Step {
+    fn sleep(&mut self, core: &Core, supervisor: &Supervisor, now: Time) -> RoundStep {
         let deadline = supervisor
             .next_deadline()
             .into_iter()
             .fold(core.next_deadline(now), Time::min);
-        Step::Sleep(*self.deadline.insert(deadline.min(now + LONGEST_SLEEP)))
+        RoundStep::Sleep(*self.deadline.insert(deadline.min(now + LONGEST_SLEEP)))
     }
 
     /// The next step of a node that is stopping, if one is due. It leaves gossip only after it has
     /// handed over its VIPs and their connections have drained, because the new holders pass
     /// packets only to a member.
-    fn continue_stop(&mut self, core: &Core, has_left_gossip: bool, now: Time) -> Option<Step> {
+    fn continue_stop(
+        &mut self,
+        core: &Core,
+        has_left_gossip: bool,
+        now: Time,
+    ) -> Option<RoundStep> {
         let since = core.node.stop?.since;
         if core.vips().iter().any(VipInstance::is_draining) {
             self.exit_at = Some(now + STOP_TIMEOUT);
             let is_due = now.since(since) > ARP_CONVERGENCE
                 && !std::mem::replace(&mut self.has_closed_listeners, true);
-            return is_due.then_some(Step::CloseListeners);
+            return is_due.then_some(RoundStep::CloseListeners);
         }
         let has_left = self.is_leaving_gossip && has_left_gossip;
         if now > self.exit_at.unwrap_or(since + STOP_TIMEOUT) || core.is_stopped() && has_left {
-            return Some(Step::Exit);
+            return Some(RoundStep::Exit);
         }
         let is_due = core.is_stopped() && !std::mem::replace(&mut self.is_leaving_gossip, true);
-        is_due.then_some(Step::LeaveGossip)
+        is_due.then_some(RoundStep::LeaveGossip)
     }
 }

@@ -29,7 +29,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do with its guard process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum SupervisorAction {
     /// Ask the guard for a heartbeat.
     Ask,
     /// Kill the guard, because it does not answer.
@@ -263,7 +263,12 @@ impl Supervisor {
 
     /// What the daemon has to do with its guard now. The caller has handled all reports that had
     /// arrived by `read_at`.
-    pub fn next_action(&mut self, core: &mut Core, read_at: Time, now: Time) -> Option<Action> {
+    pub fn next_action(
+        &mut self,
+        core: &mut Core,
+        read_at: Time,
+        now: Time,
+    ) -> Option<SupervisorAction> {
         self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
         if let Some(quorum) = core.node.quorum.as_mut().filter(|_| self.is_at_rest()) {
             // The running guard has the current configuration, so it has removed the addresses that
@@ -287,18 +292,18 @@ impl Supervisor {
                 // sent.
                 self.has_unsent_orders = true;
                 self.restarted_at = (!std::mem::take(&mut self.is_outdated)).then_some(now);
-                Some(Action::Start(vips))
+                Some(SupervisorAction::Start(vips))
             }
             _ if self.answer_due.is_some_and(|due| read_at >= due) => {
                 self.lose(now);
-                Some(Action::KillHung)
+                Some(SupervisorAction::KillHung)
             }
             // Replace an outdated guard only when it runs. One that is starting first has to renew
             // the addresses' lifetimes, or they would expire during a fast series of reloads.
             State::Running if self.is_outdated => {
                 self.restarted_at = None;
                 self.lose(now);
-                Some(Action::KillOutdated)
+                Some(SupervisorAction::KillOutdated)
             }
             State::Running => self.watch_idle(read_at, now),
             State::Missing { .. } | State::Starting { .. } => None,
@@ -307,16 +312,16 @@ impl Supervisor {
 
     /// Asks a silent guard for a heartbeat, and has it killed if none comes. This needs no
     /// deadline, because the control loop wakes often enough anyway.
-    fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<Action> {
+    fn watch_idle(&mut self, read_at: Time, now: Time) -> Option<SupervisorAction> {
         match self.idle {
             Idle::Reported => self.idle = Idle::SilentSince(now),
             Idle::SilentSince(since) if now.since(since) >= IDLE_TIME => {
                 self.idle = Idle::Asking;
-                return Some(Action::Ask);
+                return Some(SupervisorAction::Ask);
             }
             Idle::AskedAt(at) if read_at.since(at) >= self.answer_timeout.max(IDLE_TIMEOUT) => {
                 self.lose(now);
-                return Some(Action::KillHung);
+                return Some(SupervisorAction::KillHung);
             }
             Idle::SilentSince(_) | Idle::Asking | Idle::AskedAt(_) => {}
         }

@@ -47,7 +47,7 @@ pub(crate) struct Election {
     unacknowledged: Option<(MemberId, Time)>,
     /// When [`update`](Self::update) is due even if nothing happens.
     deadline: Option<Time>,
-    actions: Vec<Action>,
+    actions: Vec<ElectionAction>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -93,7 +93,7 @@ enum Probe {
 
 /// What the election asks of the rest of the core.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum ElectionAction {
     /// An order for the guard: a probe, or the first order of a hold.
     Order(VipOrder),
     /// The guard has to remove the addresses from the interface. With `drain`, the connections of
@@ -277,7 +277,7 @@ impl Election {
         }
         if vacancy.is_free() {
             self.term = self.term.saturating_add(1);
-            self.actions.push(Action::Order(VipOrder::Hold {
+            self.actions.push(ElectionAction::Order(VipOrder::Hold {
                 until,
                 term: self.term,
                 opens_fence: false,
@@ -296,10 +296,10 @@ impl Election {
 
     fn probe(&mut self, vacancy: &mut Vacancy, situation: &Situation<'_>) -> Probe {
         self.actions
-            .extend(vacancy.member_to_query().map(Action::Query));
+            .extend(vacancy.member_to_query().map(ElectionAction::Query));
         match situation.own.probe_method {
             ProbeMethod::Arp => {
-                self.actions.push(Action::Order(VipOrder::Probe(
+                self.actions.push(ElectionAction::Order(VipOrder::Probe(
                     vacancy.target(situation),
                     situation.now,
                 )));
@@ -312,7 +312,7 @@ impl Election {
     }
 
     fn give_up(&mut self, now: Time) {
-        self.actions.push(Action::Release { drain: false });
+        self.actions.push(ElectionAction::Release { drain: false });
         self.state = Backup(None);
         self.wake_at(now);
     }
@@ -333,7 +333,7 @@ impl Election {
     /// Orders the guard to end this node's hold. The resignation follows when the guard has removed
     /// the addresses (R10 and R11 of `PROTOCOL.md`).
     pub(crate) fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) {
-        self.actions.push(Action::Release {
+        self.actions.push(ElectionAction::Release {
             drain: successor.is_some() && cause.leaves_holder_working(),
         });
         self.state = Releasing {
@@ -366,7 +366,7 @@ impl Election {
         phases: Option<Phases>,
         situation: &Situation<'_>,
     ) {
-        self.actions.push(Action::Transition(Transition {
+        self.actions.push(ElectionAction::Transition(Transition {
             vip: situation.vip,
             from,
             to: self.public_state(),
@@ -416,7 +416,7 @@ impl Election {
             // This node has given up its attempt before the confirmation arrived, so the addresses
             // have to go again.
             Initialize | Backup(_) | Claiming(..) => {
-                self.actions.push(Action::Release { drain: false });
+                self.actions.push(ElectionAction::Release { drain: false });
             }
         }
     }
@@ -440,7 +440,7 @@ impl Election {
     }
 
     fn resign(&mut self, successor: Option<MemberId>, cause: Cause, situation: &Situation<'_>) {
-        self.actions.push(Action::Resign(successor));
+        self.actions.push(ElectionAction::Resign(successor));
         self.unacknowledged = successor.map(|id| (id, situation.now));
         self.state = match situation.own.ineligibility {
             Some(_) => Initialize,
@@ -512,7 +512,7 @@ impl Election {
 
 /// What the rest of the core reads.
 impl Election {
-    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
+    pub(crate) fn take_actions(&mut self) -> Vec<ElectionAction> {
         std::mem::take(&mut self.actions)
     }
 

@@ -53,7 +53,7 @@ pub enum Event {
     Deadline,
     /// The kernel has finished the last action. The list has the VIPs for which it failed.
     Finished(Vec<usize>),
-    /// The kernel has finished [`Action::Renew`]. The list has the VIPs for which it failed.
+    /// The kernel has finished [`GuardAction::Renew`]. The list has the VIPs for which it failed.
     Renewed(Vec<usize>),
     /// The kernel refuses the rules for draining VIPs.
     MoveRulesRefused,
@@ -77,7 +77,7 @@ pub enum Event {
 /// What the guard process does. It finishes an action before it asks for the next one, except for
 /// `Renew`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum GuardAction {
     /// Queues a report for the daemon. The process sends the queue before it waits, and when no
     /// action is left.
     Report(Report),
@@ -149,8 +149,8 @@ pub enum Action {
 /// A piece of work that the guard has planned. It becomes actions only when its turn comes, with
 /// the state and the time of that moment.
 #[derive(Debug, Clone)]
-enum Step {
-    Act(Action),
+enum PlannedStep {
+    Act(GuardAction),
     /// Probes a VIP. The time comes from the daemon's order, and the report repeats it.
     Probe(usize, ProbeTarget, Time),
     ReportProbed(usize, Time),
@@ -218,8 +218,8 @@ pub struct Guard {
     vips: Vec<GuardedVip>,
     positions: BTreeMap<VipId, usize>,
     /// Actions that are decided already. They are carried out before the next step is taken.
-    actions: VecDeque<Action>,
-    steps: VecDeque<Step>,
+    actions: VecDeque<GuardAction>,
+    steps: VecDeque<PlannedStep>,
     /// The VIPs for which the kernel has refused the last action. The next step reads them.
     refused: Vec<usize>,
     /// When the guard began to work or last sent a heartbeat; `None` while it is idle.
@@ -249,11 +249,11 @@ impl Guard {
         };
         let inherited = guard.all(|vip| vip.hold.is_some());
         guard.then([
-            Step::Act(Action::RemoveLeftovers(
+            PlannedStep::Act(GuardAction::RemoveLeftovers(
                 guard.all(|vip| !vip.is_held(now) && !vip.is_routed_without_hold()),
             )),
-            Step::AddAddresses(inherited.clone()),
-            Step::Inherited(inherited),
+            PlannedStep::AddAddresses(inherited.clone()),
+            PlannedStep::Inherited(inherited),
         ]);
         guard
     }
@@ -284,18 +284,21 @@ impl Guard {
                 // the loopback interface, hidden from ARP, because a reset can be sent only from an
                 // address that the kernel has.
                 self.steps.extend([
-                    Step::Remove(held, Reason::DaemonEnded),
-                    Step::Hide(moved.clone()),
-                    Step::Reset,
-                    Step::EndDraining(draining),
-                    Step::Unhide(moved),
-                    Step::Exit,
+                    PlannedStep::Remove(held, Reason::DaemonEnded),
+                    PlannedStep::Hide(moved.clone()),
+                    PlannedStep::Reset,
+                    PlannedStep::EndDraining(draining),
+                    PlannedStep::Unhide(moved),
+                    PlannedStep::Exit,
                 ]);
             }
             // Overdue holds end first, so that they are neither renewed nor announced.
             Event::Deadline => {
-                self.steps
-                    .extend([Step::EndOverdueHolds, Step::Renew, Step::Announce]);
+                self.steps.extend([
+                    PlannedStep::EndOverdueHolds,
+                    PlannedStep::Renew,
+                    PlannedStep::Announce,
+                ]);
             }
             Event::Finished(refused) => self.refused = refused,
             Event::Renewed(refused) => {
@@ -320,8 +323,8 @@ impl Guard {
                 }
                 // Reset the connections first: a reset can be sent only while the kernel has the
                 // addresses.
-                self.act_for(draining.clone(), Action::ResetConnections);
-                self.then([Step::EndDraining(draining)]);
+                self.act_for(draining.clone(), GuardAction::ResetConnections);
+                self.then([PlannedStep::EndDraining(draining)]);
             }
             Event::FenceChecked(vip, is_open) => {
                 if self.vips[vip]
@@ -335,16 +338,16 @@ impl Guard {
                     // instead.
                     self.steps
                         .push_back(if self.vips[vip].is_blocked_too_often(now) {
-                            Step::Act(Action::UninstallFence(Some(vip)))
+                            PlannedStep::Act(GuardAction::UninstallFence(Some(vip)))
                         } else {
-                            Step::Remove(vec![vip], Reason::Abandoned)
+                            PlannedStep::Remove(vec![vip], Reason::Abandoned)
                         });
                 }
             }
             Event::WasDraining(vip) => self.vips[vip].left_at = Some(now),
             Event::AddressMissing(vip) => {
                 if self.vips[vip].is_held(now) {
-                    self.then([Step::Remove(vec![vip], Reason::Removed)]);
+                    self.then([PlannedStep::Remove(vec![vip], Reason::Removed)]);
                 }
             }
             Event::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
@@ -363,12 +366,14 @@ impl Guard {
     }
 
     /// The next action, now that the last one has finished.
-    pub fn next_action(&mut self, now: Time) -> Option<Action> {
+    pub fn next_action(&mut self, now: Time) -> Option<GuardAction> {
         while self.actions.is_empty() {
             if now.since(*self.busy_since.get_or_insert(now)) >= GUARD_HEARTBEAT {
                 self.busy_since = Some(now);
-                self.actions
-                    .extend([Action::Report(Report::Waiting), Action::SendReports]);
+                self.actions.extend([
+                    GuardAction::Report(Report::Waiting),
+                    GuardAction::SendReports,
+                ]);
             } else if let Some(step) = self.steps.pop_front() {
                 self.take_step(step, now);
             } else {
@@ -428,7 +433,7 @@ impl Guard {
                             hold.may_be_closed &= until.since(now) < self.timing.hold() / 2;
                             hold.renew(until, term);
                             self.actions
-                                .push_back(Action::Report(Report::Vip(id, hold.report())));
+                                .push_back(GuardAction::Report(Report::Vip(id, hold.report())));
                         }
                         // A renewal after the deadline has no effect. The guard is about to remove
                         // the addresses.
@@ -467,30 +472,34 @@ impl Guard {
                     probed_since_read += vip.config.addresses.len();
                     if probed_since_read >= ADDRESSES_PER_READ {
                         probed_since_read = vip.config.addresses.len();
-                        self.steps.push_back(Step::Act(Action::ReadAnswers));
+                        self.steps
+                            .push_back(PlannedStep::Act(GuardAction::ReadAnswers));
                     }
-                    self.steps.push_back(Step::Probe(at, target, requested_at));
+                    self.steps
+                        .push_back(PlannedStep::Probe(at, target, requested_at));
                 }
             }
         }
         self.steps
-            .extend((!released.is_empty()).then_some(Step::Release(released)));
+            .extend((!released.is_empty()).then_some(PlannedStep::Release(released)));
         self.steps
-            .extend((!extended.is_empty()).then_some(Step::ExtendFence(extended)));
+            .extend((!extended.is_empty()).then_some(PlannedStep::ExtendFence(extended)));
         self.steps
-            .extend((!new.is_empty()).then_some(Step::Start(new)));
+            .extend((!new.is_empty()).then_some(PlannedStep::Start(new)));
         // After a split brain, this node's next announcement brings the other holder's clients
         // here. Without the ring's rules the kernel would reset their connections. So install the
         // rules now: a renewal would do so, too, but doesn't wait for the kernel.
         self.steps
-            .extend(has_new_ring.then_some(Step::Act(Action::UpdateMoveRules)));
+            .extend(has_new_ring.then_some(PlannedStep::Act(GuardAction::UpdateMoveRules)));
     }
 
-    fn take_step(&mut self, step: Step, now: Time) {
+    fn take_step(&mut self, step: PlannedStep, now: Time) {
         match step {
-            Step::Act(action) => self.actions.push_back(action),
-            Step::Probe(vip, target, requested_at) => self.probe(vip, target, requested_at, now),
-            Step::ReportProbed(vip, requested_at) => {
+            PlannedStep::Act(action) => self.actions.push_back(action),
+            PlannedStep::Probe(vip, target, requested_at) => {
+                self.probe(vip, target, requested_at, now);
+            }
+            PlannedStep::ReportProbed(vip, requested_at) => {
                 let competitors = self.vips[vip].take_competitors(now);
                 self.report(
                     vip,
@@ -500,28 +509,32 @@ impl Guard {
                     },
                 );
             }
-            Step::Announce => {
+            PlannedStep::Announce => {
                 let vips = self.vips.iter_mut().enumerate();
                 let due = vips
                     .filter_map(|(at, vip)| Some((at, vip.take_announcement(now)?)))
                     .collect();
-                self.act_for(due, Action::Announce);
+                self.act_for(due, GuardAction::Announce);
             }
-            Step::Renew => self.renew(now),
+            PlannedStep::Renew => self.renew(now),
 
-            Step::Inherited(vips) => self.continue_inherited(&vips, now),
-            Step::Start(new) => self.start(new, now),
+            PlannedStep::Inherited(vips) => self.continue_inherited(&vips, now),
+            PlannedStep::Start(new) => self.start(new, now),
             // Skip the VIPs whose holds have expired since the step was planned: another node may
             // have them by now.
-            Step::OpenFence(vips) => self.act_for(self.held(&vips, now), Action::OpenFence),
-            Step::ExtendFence(vips) => self.act_for(self.held(&vips, now), Action::ExtendFence),
-            Step::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
-            Step::AddAddresses(vips) => {
-                self.refused.clear();
-                self.act_for(self.held(&vips, now), Action::AddAddresses);
+            PlannedStep::OpenFence(vips) => {
+                self.act_for(self.held(&vips, now), GuardAction::OpenFence);
             }
-            Step::AddressesAdded { vips, drained } => self.finish_start(&vips, drained),
-            Step::Confirm(vips) => {
+            PlannedStep::ExtendFence(vips) => {
+                self.act_for(self.held(&vips, now), GuardAction::ExtendFence);
+            }
+            PlannedStep::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
+            PlannedStep::AddAddresses(vips) => {
+                self.refused.clear();
+                self.act_for(self.held(&vips, now), GuardAction::AddAddresses);
+            }
+            PlannedStep::AddressesAdded { vips, drained } => self.finish_start(&vips, drained),
+            PlannedStep::Confirm(vips) => {
                 for vip in self.held(&vips, now) {
                     if let Some(report) = self.vips[vip].hold.as_mut().map(|hold| hold.confirm(now))
                     {
@@ -529,7 +542,7 @@ impl Guard {
                     }
                 }
             }
-            Step::ReportRefused(vips) => {
+            PlannedStep::ReportRefused(vips) => {
                 let unusable = std::mem::take(&mut self.refused);
                 for vip in vips {
                     self.report(
@@ -543,43 +556,46 @@ impl Guard {
                 }
             }
 
-            Step::Release(released) => self.release(&released, now),
-            Step::AddToLoopback(mut vips) => {
+            PlannedStep::Release(released) => self.release(&released, now),
+            PlannedStep::AddToLoopback(mut vips) => {
                 vips.retain(|vip| self.vips[*vip].is_draining);
-                self.act_for(vips, Action::AddAddresses);
+                self.act_for(vips, GuardAction::AddAddresses);
             }
-            Step::Hide(vips) => {
+            PlannedStep::Hide(vips) => {
                 for vip in &vips {
                     self.vips[*vip].is_draining = true;
                 }
                 self.then([
-                    Step::Act(Action::UpdateMoveRules),
-                    Step::AddToLoopback(vips),
+                    PlannedStep::Act(GuardAction::UpdateMoveRules),
+                    PlannedStep::AddToLoopback(vips),
                 ]);
             }
-            Step::Reset => self.act_for(self.all(|vip| vip.is_draining), Action::ResetConnections),
-            Step::Unhide(vips) => {
+            PlannedStep::Reset => self.act_for(
+                self.all(|vip| vip.is_draining),
+                GuardAction::ResetConnections,
+            ),
+            PlannedStep::Unhide(vips) => {
                 let hidden = self.stop_draining(&vips);
                 self.remove_from_loopback(hidden);
             }
-            Step::EndDraining(vips) => {
+            PlannedStep::EndDraining(vips) => {
                 let drained = self.stop_draining(&vips);
                 for vip in &drained {
                     self.vips[*vip].left_at = Some(now);
                 }
                 self.remove_from_loopback(drained);
             }
-            Step::RemovedFromLoopback => _ = self.take_lingering(now),
-            Step::EndOverdueHolds => {
+            PlannedStep::RemovedFromLoopback => _ = self.take_lingering(now),
+            PlannedStep::EndOverdueHolds => {
                 self.remove(
                     self.all(|vip| vip.hold.is_some() && !vip.is_held(now)),
                     Reason::Abandoned,
                     now,
                 );
             }
-            Step::Remove(vips, reason) => self.remove(vips, reason, now),
-            Step::Removed(ended, reason) => self.finish_removal(ended, reason, now),
-            Step::Exit => self.exit(now),
+            PlannedStep::Remove(vips, reason) => self.remove(vips, reason, now),
+            PlannedStep::Removed(ended, reason) => self.finish_removal(ended, reason, now),
+            PlannedStep::Exit => self.exit(now),
         }
     }
 
@@ -590,7 +606,7 @@ impl Guard {
             .map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
         let probes = ranges
             .clone()
-            .map(|range| Step::Act(Action::Probe(vip, range, target)));
+            .map(|range| PlannedStep::Act(GuardAction::Probe(vip, range, target)));
         // The daemon chooses the number of probes by the measured packet loss, but a loss that has
         // just begun isn't measured yet. And a holder whose daemon is late answers no query. So
         // each probe for a known holder is repeated by unicast, less often if the guard has many
@@ -606,7 +622,7 @@ impl Guard {
             } => 1,
         };
         let repeated = (0..repetitions.min(ADDRESSES_PER_ACTION / self.vips.len())).map(|_| {
-            Step::Act(Action::Probe(
+            PlannedStep::Act(GuardAction::Probe(
                 vip,
                 0..count.min(1),
                 ProbeTarget {
@@ -618,10 +634,10 @@ impl Guard {
         self.then(
             probes
                 .chain(repeated)
-                .chain([Step::ReportProbed(vip, requested_at)]),
+                .chain([PlannedStep::ReportProbed(vip, requested_at)]),
         );
         if self.vips[vip].take_ping(now) {
-            self.then(ranges.map(|range| Step::Act(Action::Ping(vip, range))));
+            self.then(ranges.map(|range| PlannedStep::Act(GuardAction::Ping(vip, range))));
         }
     }
 
@@ -645,7 +661,7 @@ impl Guard {
             .for_each(|vip| vip.forget_past_moves(now));
         let vips = self.all(|vip| vip.is_held(now) || vip.is_draining);
         self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
-        self.actions.push_back(Action::Renew(vips));
+        self.actions.push_back(GuardAction::Renew(vips));
     }
 
     fn continue_inherited(&mut self, vips: &[usize], now: Time) {
@@ -653,16 +669,16 @@ impl Guard {
         let continued = without(&self.held(vips, now), &refused);
         let lost = without(vips, &continued);
         let start = [
-            Action::UpdateMoveRules,
-            Action::Report(Report::Started),
-            Action::ReportInterfaces,
-            Action::InstallFence,
+            GuardAction::UpdateMoveRules,
+            GuardAction::Report(Report::Started),
+            GuardAction::ReportInterfaces,
+            GuardAction::InstallFence,
         ];
         let holds = [
-            Step::Confirm(continued),
-            Step::Remove(lost, Reason::NotInherited),
+            PlannedStep::Confirm(continued),
+            PlannedStep::Remove(lost, Reason::NotInherited),
         ];
-        self.then(holds.into_iter().chain(start.map(Step::Act)));
+        self.then(holds.into_iter().chain(start.map(PlannedStep::Act)));
     }
 
     fn start(&mut self, new: Vec<NewHold>, now: Time) {
@@ -673,7 +689,7 @@ impl Guard {
                 // node may hold the VIP by now.
                 if self.vips[vip].lingers_until.is_some() {
                     self.steps
-                        .push_back(Step::Remove(vec![vip], Reason::Released));
+                        .push_back(PlannedStep::Remove(vec![vip], Reason::Released));
                 } else {
                     self.report(vip, VipReport::Released);
                 }
@@ -695,7 +711,10 @@ impl Guard {
         if !vips.is_empty() {
             // Open the fence before the addresses are added. It closes by itself, and so silences
             // the VIP if the guard hangs in one of the next steps.
-            self.then([Step::OpenFence(vips.clone()), Step::FenceOpened(vips)]);
+            self.then([
+                PlannedStep::OpenFence(vips.clone()),
+                PlannedStep::FenceOpened(vips),
+            ]);
         }
     }
 
@@ -703,10 +722,10 @@ impl Guard {
         let drained = self.stop_draining(&vips);
         // Install the ring's rules before the addresses. Packets of the old holder's connections
         // arrive as early as those of new clients, and have to be passed on.
-        self.actions.push_back(Action::UpdateMoveRules);
+        self.actions.push_back(GuardAction::UpdateMoveRules);
         self.then([
-            Step::AddAddresses(vips.clone()),
-            Step::AddressesAdded { vips, drained },
+            PlannedStep::AddAddresses(vips.clone()),
+            PlannedStep::AddressesAdded { vips, drained },
         ]);
     }
 
@@ -716,14 +735,14 @@ impl Guard {
         // `then` puts steps at the front of the queue, so the following groups run in reverse
         // order.
         self.then([
-            Step::Remove(refused, Reason::Refused),
-            Step::EndOverdueHolds,
+            PlannedStep::Remove(refused, Reason::Refused),
+            PlannedStep::EndOverdueHolds,
         ]);
         self.remove_from_loopback(drained);
         self.then([
-            Step::Confirm(added),
-            Step::Act(Action::SendReports),
-            Step::Announce,
+            PlannedStep::Confirm(added),
+            PlannedStep::Act(GuardAction::SendReports),
+            PlannedStep::Announce,
         ]);
     }
 
@@ -745,12 +764,12 @@ impl Guard {
         let (draining, others) = vips.iter().partition(|vip| released[*vip]);
         self.then([
             // The rules hide a draining VIP before the loopback interface has it.
-            Step::Act(Action::UpdateMoveRules),
-            Step::AddToLoopback(draining),
-            Step::Remove(vips, Reason::Released),
-            Step::Act(Action::SendReports),
-            Step::EndDraining(others),
-            Step::Act(Action::UpdateMoveRules),
+            PlannedStep::Act(GuardAction::UpdateMoveRules),
+            PlannedStep::AddToLoopback(draining),
+            PlannedStep::Remove(vips, Reason::Released),
+            PlannedStep::Act(GuardAction::SendReports),
+            PlannedStep::EndDraining(others),
+            PlannedStep::Act(GuardAction::UpdateMoveRules),
         ]);
     }
 
@@ -766,8 +785,8 @@ impl Guard {
     fn remove_from_loopback(&mut self, vips: Vec<usize>) {
         if !vips.is_empty() {
             self.then([
-                Step::Act(Action::RemoveFromLoopback(vips)),
-                Step::RemovedFromLoopback,
+                PlannedStep::Act(GuardAction::RemoveFromLoopback(vips)),
+                PlannedStep::RemovedFromLoopback,
             ]);
             self.await_renewal();
         }
@@ -801,11 +820,11 @@ impl Guard {
         // are hidden from ARP.
         self.act_for(
             without(&vips, &self.all(|vip| vip.is_draining)),
-            Action::CloseFence,
+            GuardAction::CloseFence,
         );
         self.then([
-            Step::Act(Action::RemoveAddresses(vips)),
-            Step::Removed(ended, reason),
+            PlannedStep::Act(GuardAction::RemoveAddresses(vips)),
+            PlannedStep::Removed(ended, reason),
         ]);
         self.await_renewal();
     }
@@ -814,7 +833,7 @@ impl Guard {
     /// addresses again after they were removed.
     fn await_renewal(&mut self) {
         if self.renewal.is_some() {
-            self.then([Step::Act(Action::AwaitRenewal)]);
+            self.then([PlannedStep::Act(GuardAction::AwaitRenewal)]);
         }
     }
 
@@ -836,7 +855,7 @@ impl Guard {
             .iter()
             .any(|(vip, _)| self.vips[*vip].lingers_until.is_some())
         {
-            self.actions.push_back(Action::UpdateMoveRules);
+            self.actions.push_back(GuardAction::UpdateMoveRules);
         }
         let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
         // Keep the fence of a VIP whose address may still be on the loopback interface, after an
@@ -844,13 +863,16 @@ impl Guard {
         let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_draining);
         self.act_for(
             without(&without(&all, &kept), &lingering),
-            Action::RemoveFence,
+            GuardAction::RemoveFence,
         );
         let report = match reason {
             // Read the interfaces first. Their state usually shows the daemon why the kernel has
             // refused the address, and when to try again.
             Reason::Refused => {
-                return self.then([Step::Act(Action::ReadInterfaces), Step::ReportRefused(all)]);
+                return self.then([
+                    PlannedStep::Act(GuardAction::ReadInterfaces),
+                    PlannedStep::ReportRefused(all),
+                ]);
             }
             Reason::Released => VipReport::Released,
             Reason::Removed => VipReport::Removed,
@@ -869,14 +891,17 @@ impl Guard {
             self.report(at, report.clone());
         }
         if matches!(reason, Reason::Abandoned | Reason::DaemonEnded) {
-            self.actions.push_back(Action::Resign(resignations.clone()));
+            self.actions
+                .push_back(GuardAction::Resign(resignations.clone()));
         }
         for pause in RESIGNATION_PAUSES
             .into_iter()
             .filter(|_| reason == Reason::DaemonEnded)
         {
-            self.actions
-                .extend([Action::Pause(pause), Action::Resign(resignations.clone())]);
+            self.actions.extend([
+                GuardAction::Pause(pause),
+                GuardAction::Resign(resignations.clone()),
+            ]);
         }
     }
 
@@ -884,7 +909,7 @@ impl Guard {
     /// It removes the rules for draining VIPs when other nodes have stopped passing packets here.
     fn exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
-            self.actions.push_back(Action::UninstallFence(None));
+            self.actions.push_back(GuardAction::UninstallFence(None));
         }
         let left_at = self
             .vips
@@ -892,12 +917,16 @@ impl Guard {
             .filter_map(|vip| vip.left_at.take())
             .max();
         self.actions
-            .extend(left_at.map(|left_at| Action::Pause((left_at + LAST_COPIES).since(now))));
-        self.actions.extend([Action::UpdateMoveRules, Action::Exit]);
+            .extend(left_at.map(|left_at| GuardAction::Pause((left_at + LAST_COPIES).since(now))));
+        self.actions
+            .extend([GuardAction::UpdateMoveRules, GuardAction::Exit]);
     }
 
     /// Puts steps at the front of the queue, in the given order.
-    fn then(&mut self, steps: impl IntoIterator<Item = Step, IntoIter: DoubleEndedIterator>) {
+    fn then(
+        &mut self,
+        steps: impl IntoIterator<Item = PlannedStep, IntoIter: DoubleEndedIterator>,
+    ) {
         steps
             .into_iter()
             .rev()
@@ -905,14 +934,14 @@ impl Guard {
     }
 
     /// Queues an action for a list of VIPs, unless the list is empty.
-    fn act_for<T>(&mut self, vips: Vec<T>, action: fn(Vec<T>) -> Action) {
+    fn act_for<T>(&mut self, vips: Vec<T>, action: fn(Vec<T>) -> GuardAction) {
         if !vips.is_empty() {
             self.actions.push_back(action(vips));
         }
     }
 
     fn report(&mut self, vip: usize, report: VipReport) {
-        self.actions.push_back(Action::Report(Report::Vip(
+        self.actions.push_back(GuardAction::Report(Report::Vip(
             self.vips[vip].config.id,
             report,
         )));
@@ -962,7 +991,7 @@ mod tests {
     fn a_holder_waits_for_the_rules_of_a_new_ring_before_it_announces_the_vip() {
         let now = Time::ZERO;
         let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, now);
-        let mut actions_after = |orders: &[VipOrder]| -> Vec<Action> {
+        let mut actions_after = |orders: &[VipOrder]| -> Vec<GuardAction> {
             let orders = orders.iter().map(|order| (VipId(0), *order));
             guard.handle(Event::Orders(orders.collect()), now);
             guard.handle(Event::Deadline, now);
@@ -984,9 +1013,9 @@ mod tests {
                 VipOrder::Announce { restart: true }
             ]),
             [
-                Action::UpdateMoveRules,
-                Action::Renew(vec![0]),
-                Action::Announce(vec![(0, false)])
+                GuardAction::UpdateMoveRules,
+                GuardAction::Renew(vec![0]),
+                GuardAction::Announce(vec![(0, false)])
             ]
         );
     }
@@ -1000,15 +1029,16 @@ mod tests {
         );
         let probes = (0..500).map(|id| (VipId(id), VipOrder::Probe(ProbeTarget::ALL, Time::ZERO)));
         guard.handle(Event::Orders(probes.collect()), Time::ZERO);
-        let actions: Vec<Action> = std::iter::from_fn(|| guard.next_action(Time::ZERO)).collect();
-        let count = |actions: &[Action]| {
+        let actions: Vec<GuardAction> =
+            std::iter::from_fn(|| guard.next_action(Time::ZERO)).collect();
+        let count = |actions: &[GuardAction]| {
             actions
                 .iter()
-                .filter(|one| matches!(one, Action::Probe(..)))
+                .filter(|one| matches!(one, GuardAction::Probe(..)))
                 .count()
         };
         let between_reads: Vec<usize> = actions
-            .split(|one| *one == Action::ReadAnswers)
+            .split(|one| *one == GuardAction::ReadAnswers)
             .map(count)
             .collect();
         assert_eq!((between_reads[0], between_reads.iter().sum()), (0, 500));

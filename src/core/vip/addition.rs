@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::election::quorum::{Intent, NO_TERM, Quorum};
-use crate::election::{Action, Election, Situation};
+use crate::election::{Election, ElectionAction, Situation};
 use crate::event::Output;
 use crate::guard::{VipOrder, VipReport};
 use crate::model::{Cause, Time, VipId, VipState};
@@ -130,12 +130,12 @@ impl Addition {
     fn carry_out(&mut self, id: VipId, outputs: &mut Vec<Output>) {
         for action in self.election.take_actions() {
             match action {
-                Action::Order(order) => outputs.push(Output::Order(id, order)),
-                Action::Release { .. } => {
+                ElectionAction::Order(order) => outputs.push(Output::Order(id, order)),
+                ElectionAction::Release { .. } => {
                     outputs.push(Output::Order(id, VipOrder::Release { drain: false }));
                 }
-                Action::Resign(_) => self.has_released = true,
-                Action::Query(_) | Action::Transition(_) => {}
+                ElectionAction::Resign(_) => self.has_released = true,
+                ElectionAction::Query(_) | ElectionAction::Transition(_) => {}
             }
         }
     }

@@ -21,7 +21,7 @@ use self::addition::Addition;
 use self::draining::{Draining, Facts};
 use self::ring::{Membership, Role};
 use crate::election::quorum::{Intent, Quorum};
-use crate::election::{self, Action, Election, SavedElection, Situation};
+use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
 use crate::event::{Claimant, Output};
 use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
 use crate::members::suspect_after;
@@ -302,13 +302,13 @@ impl VipInstance {
         let result = step(&mut self.election, &situation);
         for action in self.election.take_actions() {
             match action {
-                Action::Order(order) => self.order(order),
-                Action::Release { drain } => self.release(drain, context),
-                Action::Query(to) => self.outputs.push(Output::Send {
+                ElectionAction::Order(order) => self.order(order),
+                ElectionAction::Release { drain } => self.release(drain, context),
+                ElectionAction::Query(to) => self.outputs.push(Output::Send {
                     to,
                     message: Message::Query,
                 }),
-                Action::Resign(successor) => {
+                ElectionAction::Resign(successor) => {
                     self.resignation = Some(Resignation {
                         id: 0,
                         vip: self.id(),
@@ -316,7 +316,7 @@ impl VipInstance {
                         successor,
                     });
                 }
-                Action::Transition(transition) => {
+                ElectionAction::Transition(transition) => {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold();
                         self.draining = None;

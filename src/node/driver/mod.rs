@@ -42,8 +42,8 @@ use crate::setup::{Node, vip_addresses};
 use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Reason, Replaced, Requester};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
-use chinthe_core::round::{Round, Step};
-use chinthe_core::supervisor::Action;
+use chinthe_core::round::{Round, RoundStep};
+use chinthe_core::supervisor::SupervisorAction;
 use chinthe_core::{
     self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipId, VipState,
 };
@@ -131,17 +131,17 @@ impl Driver {
                 has_left_gossip,
                 clock::now(),
             ) {
-                Step::Paused(late) => self.report_pause(late),
-                Step::ReadGuard => self.read_guard(),
-                Step::ReadPeers => self.read_peers(),
-                Step::ReadOthers => {
+                RoundStep::Paused(late) => self.report_pause(late),
+                RoundStep::ReadGuard => self.read_guard(),
+                RoundStep::ReadPeers => self.read_peers(),
+                RoundStep::ReadOthers => {
                     self.read_inbox();
                     self.update_services();
                     self.check_sync();
                     self.check_address();
                 }
-                Step::Output(output) => self.carry_out(output),
-                Step::SendOrders => {
+                RoundStep::Output(output) => self.carry_out(output),
+                RoundStep::SendOrders => {
                     self.carry_out_outputs();
                     if self
                         .services
@@ -151,8 +151,8 @@ impl Driver {
                         self.services.update_pools(&self.core, &self.node);
                     }
                 }
-                Step::Guard(action) => self.supervise_guard(action),
-                Step::Report => {
+                RoundStep::Guard(action) => self.supervise_guard(action),
+                RoundStep::Report => {
                     self.update_adoption();
                     self.health.repeat_notify(&self.core, &self.node);
                     self.look_for_causes();
@@ -164,10 +164,10 @@ impl Driver {
                         return End::Replaced(Box::new(upgrade::retire(self, new, reason)));
                     }
                 }
-                Step::CloseListeners => self.services.proxy.close_listeners(),
-                Step::LeaveGossip => self.network.gossip.leave(LEAVE_TIMEOUT),
-                Step::Exit => break,
-                Step::Sleep(deadline) => {
+                RoundStep::CloseListeners => self.services.proxy.close_listeners(),
+                RoundStep::LeaveGossip => self.network.gossip.leave(LEAVE_TIMEOUT),
+                RoundStep::Exit => break,
+                RoundStep::Sleep(deadline) => {
                     self.guard.send_orders();
                     self.wait(
                         self.services
@@ -411,7 +411,7 @@ impl Driver {
         self.handle_all(inputs);
     }
 
-    fn supervise_guard(&mut self, action: Action) {
+    fn supervise_guard(&mut self, action: SupervisorAction) {
         if self.guard.carry_out(action, &mut self.core) {
             self.guard.set_peers(self.network.peers.addresses());
         }

@@ -29,7 +29,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::launcher::channel::{Channel, Received};
 use crate::netlink::drops;
-use chinthe_core::guard::{Action, Event, Guard, Report};
+use chinthe_core::guard::{Event, Guard, GuardAction, Report};
 
 use super::address::Change;
 use super::clock::now;
@@ -233,7 +233,7 @@ impl GuardProcess {
         self.reporter.send();
     }
 
-    async fn carry_out(&mut self, action: Action) {
+    async fn carry_out(&mut self, action: GuardAction) {
         let Self {
             guard,
             reporter,
@@ -243,15 +243,15 @@ impl GuardProcess {
             ..
         } = self;
         match action {
-            Action::Report(report) => reporter.add(&report),
-            Action::SendReports => reporter.send(),
-            Action::ReportInterfaces => {
+            GuardAction::Report(report) => reporter.add(&report),
+            GuardAction::SendReports => reporter.send(),
+            GuardAction::ReportInterfaces => {
                 // Nothing has reported the changes since the last guard.
                 reporter.add(&Report::NetworkChanged);
                 interfaces.report_links();
                 interfaces.report_unknown_subnets();
             }
-            Action::ReadInterfaces => {
+            GuardAction::ReadInterfaces => {
                 self.follow_interfaces(None).await;
                 let unusable = (0..self.interfaces.vips.len())
                     .filter(|vip| !self.interfaces.is_usable_for(*vip));
@@ -259,7 +259,7 @@ impl GuardProcess {
                     .handle(Event::Finished(unusable.collect()), now());
             }
 
-            Action::RemoveLeftovers(vips) => {
+            GuardAction::RemoveLeftovers(vips) => {
                 if let Err(refusal) = leases
                     .remove_stale_addresses(&vips, guard, interfaces)
                     .await
@@ -268,56 +268,56 @@ impl GuardProcess {
                     self.has_ended = true;
                 }
             }
-            Action::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
-            Action::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
-            Action::RemoveFromLoopback(vips) => {
+            GuardAction::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
+            GuardAction::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
+            GuardAction::RemoveFromLoopback(vips) => {
                 leases.remove_from_loopback(&vips, guard, interfaces).await;
             }
-            Action::Renew(vips) => {
+            GuardAction::Renew(vips) => {
                 firewall.renew(&vips, guard.vips(), interfaces);
                 leases.renew(&vips, guard, interfaces);
             }
-            Action::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
-            Action::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
-            Action::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
+            GuardAction::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
+            GuardAction::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
+            GuardAction::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
 
-            Action::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
-            Action::OpenFence(vips) => {
+            GuardAction::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
+            GuardAction::OpenFence(vips) => {
                 firewall
                     .open_fence(Table::open, &vips, guard.vips(), interfaces)
                     .await;
             }
-            Action::ExtendFence(vips) => {
+            GuardAction::ExtendFence(vips) => {
                 firewall
                     .open_fence(Table::extend, &vips, guard.vips(), interfaces)
                     .await;
             }
-            Action::CloseFence(vips) => firewall.close_fence(&vips).await,
-            Action::RemoveFence(vips) => firewall.fence.remove_around(&vips),
-            Action::UninstallFence(blocked) => {
+            GuardAction::CloseFence(vips) => firewall.close_fence(&vips).await,
+            GuardAction::RemoveFence(vips) => firewall.fence.remove_around(&vips),
+            GuardAction::UninstallFence(blocked) => {
                 firewall
                     .uninstall_fence(blocked.map(|vip| interfaces.of(vip)))
                     .await;
             }
 
-            Action::Announce(vips) => self.announce(&vips),
-            Action::ReadAnswers => _ = self.read_replies(),
-            Action::Ping(vip, range) => {
+            GuardAction::Announce(vips) => self.announce(&vips),
+            GuardAction::ReadAnswers => _ = self.read_replies(),
+            GuardAction::Ping(vip, range) => {
                 network::ping(
                     &guard.vips()[vip].config.addresses[range],
                     interfaces.of(vip),
                 );
             }
-            Action::Probe(vip, range, target) => {
+            GuardAction::Probe(vip, range, target) => {
                 network::probe(
                     &guard.vips()[vip].config.addresses[range],
                     target,
                     interfaces.of(vip),
                 );
             }
-            Action::Resign(resignations) => self.peers.resign(resignations),
-            Action::Pause(time) => tokio::time::sleep(time).await,
-            Action::Exit => {
+            GuardAction::Resign(resignations) => self.peers.resign(resignations),
+            GuardAction::Pause(time) => tokio::time::sleep(time).await,
+            GuardAction::Exit => {
                 firewall.move_rules.finish().await;
                 self.tunnel.remove(&interfaces.kernel).await;
                 self.tables.remove().await;
