@@ -10,7 +10,7 @@ use super::arguments::EventsArguments;
 use super::output::{print, print_error, print_if_open};
 use super::terminal::Screen;
 use chinthe_config::{self as config, ErrorReport, options::NEVER};
-use chinthe_report::admin::{Event, ServerAddress, fetch_events, follow_events};
+use chinthe_report::admin::{ServerAddress, StoredEvent, fetch_events, follow_events};
 use chinthe_report::telemetry::Record;
 
 /// The pause before connecting again.
@@ -71,7 +71,7 @@ pub(super) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
 
 /// An event as JSON or as in the log. `None` if it is too old, or if this version can't read its
 /// format.
-fn line(event: &Event, arguments: &EventsArguments) -> Option<String> {
+fn line(event: &StoredEvent, arguments: &EventsArguments) -> Option<String> {
     let record = Record::read(event.fields.clone());
     if record
         .as_ref()

@@ -253,7 +253,7 @@ impl World {
             Event::Channel {
                 machine: index,
                 guard,
-                event: guard::Event::Orders(orders),
+                event: guard::GuardEvent::Orders(orders),
             },
         );
     }

@@ -474,7 +474,7 @@ impl World {
                 Event::Channel {
                     machine: index,
                     guard,
-                    event: guard::Event::DaemonEnded,
+                    event: guard::GuardEvent::DaemonEnded,
                 },
             );
         }

@@ -34,9 +34,9 @@ pub(crate) struct GuardProcess {
     /// When the process was started or continued, in simulation time.
     pub(crate) running_since: Time,
     /// The packets of the daemon, and the end of the channel.
-    pub(crate) channel: VecDeque<guard::Event>,
+    pub(crate) channel: VecDeque<guard::GuardEvent>,
     /// The packets of other machines.
-    packets: Vec<guard::Event>,
+    packets: Vec<guard::GuardEvent>,
     /// The kernel has reported a change of the interface or its addresses.
     pub(crate) has_changes: bool,
     reported_link: Option<bool>,
@@ -130,7 +130,7 @@ impl GuardProcess {
     }
 
     /// Receives a packet for an address. The socket's buffer is limited, so duplicates are dropped.
-    pub(crate) fn receive(&mut self, address: usize, for_vip: impl Fn(usize) -> guard::Event) {
+    pub(crate) fn receive(&mut self, address: usize, for_vip: impl Fn(usize) -> guard::GuardEvent) {
         let vip = self.addresses.iter().position(|all| all.contains(&address));
         let packet = vip
             .map(for_vip)
@@ -153,15 +153,15 @@ impl GuardProcess {
     fn read_packets(&mut self, local: Time) {
         for packet in self.packets.drain(..) {
             // Each simulated machine that answers ARP requests also answers ICMP echo requests.
-            if let guard::Event::Claimed(vip, _) = packet {
-                self.guard.handle(guard::Event::EchoReply(vip), local);
+            if let guard::GuardEvent::Claimed(vip, _) = packet {
+                self.guard.handle(guard::GuardEvent::EchoReply(vip), local);
             }
             self.guard.handle(packet, local);
         }
     }
 
-    fn read_orders(&mut self, event: guard::Event, local: Time) {
-        if let guard::Event::Orders(orders) = &event {
+    fn read_orders(&mut self, event: guard::GuardEvent, local: Time) {
+        if let guard::GuardEvent::Orders(orders) = &event {
             // A packet without orders for VIPs asks for a sign of life.
             self.reports
                 .extend(orders.is_empty().then_some(Report::Waiting));
@@ -308,7 +308,7 @@ impl World {
                     .next_deadline()
                     .is_some_and(|deadline| local >= deadline)
                 {
-                    process.guard.handle(guard::Event::Deadline, local);
+                    process.guard.handle(guard::GuardEvent::Deadline, local);
                 }
             } else {
                 self.send_reports(index, process);
@@ -425,7 +425,9 @@ impl World {
             self.act(index, process, call.action, call.decided_at);
         } else {
             let refused = self.lease(index, process, leases);
-            process.guard.handle(guard::Event::Renewed(refused), local);
+            process
+                .guard
+                .handle(guard::GuardEvent::Renewed(refused), local);
         }
         for (vip, address) in silent {
             let machine = &mut self.machines[index];
@@ -497,7 +499,7 @@ impl World {
                 let unusable = all.filter(|_| !self.machines[index].link).collect();
                 process
                     .guard
-                    .handle(guard::Event::Finished(unusable), local);
+                    .handle(guard::GuardEvent::Finished(unusable), local);
             }
 
             GuardAction::RemoveLeftovers(vips) => {
@@ -518,7 +520,7 @@ impl World {
                     {
                         process
                             .guard
-                            .handle(guard::Event::AddressMissing(vip), local);
+                            .handle(guard::GuardEvent::AddressMissing(vip), local);
                     }
                 }
                 let ended = all.filter(|vip| !process.guard.vips()[*vip].is_draining);
@@ -534,7 +536,9 @@ impl World {
             }
             GuardAction::AddAddresses(vips) => {
                 let refused = self.lease(index, process, &process.entries(&vips));
-                process.guard.handle(guard::Event::Finished(refused), local);
+                process
+                    .guard
+                    .handle(guard::GuardEvent::Finished(refused), local);
             }
             GuardAction::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
             GuardAction::RemoveFromLoopback(vips) => {
@@ -707,7 +711,7 @@ impl World {
         }
         process
             .guard
-            .handle(guard::Event::Finished(vips), self.local(index));
+            .handle(guard::GuardEvent::Finished(vips), self.local(index));
     }
 
     /// Renews the rules at once. The leases follow while the guard goes on.
@@ -737,7 +741,7 @@ impl World {
                 );
             }
             process.guard.handle(
-                guard::Event::FenceChecked(*vip, kernel.is_fence_open(addresses[0])),
+                guard::GuardEvent::FenceChecked(*vip, kernel.is_fence_open(addresses[0])),
                 local,
             );
         }
@@ -762,7 +766,9 @@ impl World {
         let local = self.local(index);
         if self.refuses(index, process, Request::MoveRules) {
             process.move_rules.clear();
-            return process.guard.handle(guard::Event::MoveRulesRefused, local);
+            return process
+                .guard
+                .handle(guard::GuardEvent::MoveRulesRefused, local);
         }
         process.move_rules = process.needed_move_rules().collect();
         for (vip, address) in process.addresses_of(0..process.move_rules.len()) {
@@ -801,7 +807,7 @@ impl World {
             if machine.link && process.addresses[vip].iter().any(is_missing) {
                 process
                     .guard
-                    .handle(guard::Event::AddressMissing(vip), local);
+                    .handle(guard::GuardEvent::AddressMissing(vip), local);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::guard::{Event, VipOrder};
+use chinthe_core::guard::{GuardEvent, VipOrder};
 
 use crate::faults::{Fault, draw_stalls};
 use crate::machine::{Common, vip_id};
@@ -308,7 +308,7 @@ fn an_old_order_to_open_the_fence_does_not_shorten_the_time_that_later_beacons_h
         .as_mut()
         .expect("it runs")
         .channel
-        .push_back(Event::Orders(vec![order]));
+        .push_back(GuardEvent::Orders(vec![order]));
     // The guard reads the order after the last beacon of a daemon that is then late.
     let stop = Fault::Stop {
         machine: 0,

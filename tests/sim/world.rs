@@ -135,7 +135,7 @@ pub(crate) enum Event {
     Channel {
         machine: usize,
         guard: u64,
-        event: guard::Event,
+        event: guard::GuardEvent,
     },
     /// A daemon receives its guard's reports.
     Reports {
@@ -713,9 +713,9 @@ impl World {
         }
         if let Some(guard) = &mut self.machines[to].guard {
             let event = if packet == Arp::Request {
-                guard::Event::Probed
+                guard::GuardEvent::Probed
             } else {
-                guard::Event::Claimed
+                guard::GuardEvent::Claimed
             };
             guard.receive(vip, |vip| event(vip, mac(from)));
             self.run_guard(to);

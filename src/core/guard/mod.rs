@@ -44,7 +44,7 @@ const REPETITIONS_OF_LAST_PROBES: usize = 6;
 
 /// Something that has happened to the guard. VIPs are given by their index in [`Guard::vips`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
+pub enum GuardEvent {
     /// The daemon's orders from one packet have arrived.
     Orders(Vec<(VipId, VipOrder)>),
     /// The daemon has closed the channel, or has died.
@@ -85,26 +85,27 @@ pub enum GuardAction {
     SendReports,
     /// Reports the state of all interfaces to the daemon.
     ReportInterfaces,
-    /// Reads the state of the interfaces. [`Event::Finished`] has the VIPs whose interfaces can't
-    /// have them.
+    /// Reads the state of the interfaces. [`GuardEvent::Finished`] has the VIPs whose interfaces
+    /// can't have them.
     ReadInterfaces,
 
     /// Removes the stale addresses of an earlier guard: these VIPs from their interfaces, and all
     /// VIPs that don't drain from the loopback interface. The process exits if the kernel refuses
-    /// that. [`Event::AddressMissing`] follows for each inherited hold whose addresses are gone.
+    /// that. [`GuardEvent::AddressMissing`] follows for each inherited hold whose addresses are
+    /// gone.
     RemoveLeftovers(Vec<usize>),
     /// Adds the addresses of VIPs to their interfaces, or to the loopback interface if they drain.
-    /// [`Event::Finished`] follows.
+    /// [`GuardEvent::Finished`] follows.
     AddAddresses(Vec<usize>),
-    /// Removes VIPs from their interfaces. [`Event::Finished`] follows.
+    /// Removes VIPs from their interfaces. [`GuardEvent::Finished`] follows.
     RemoveAddresses(Vec<usize>),
-    /// Removes VIPs from the loopback interface. [`Event::Finished`] follows.
+    /// Removes VIPs from the loopback interface. [`GuardEvent::Finished`] follows.
     RemoveFromLoopback(Vec<usize>),
     /// Starts to renew the firewall rules for draining VIPs, and the fence and address lifetimes of
-    /// these VIPs. Unless the list is empty, [`Event::Renewed`] follows, and
-    /// [`Event::FenceChecked`] for each held VIP.
+    /// these VIPs. Unless the list is empty, [`GuardEvent::Renewed`] follows, and
+    /// [`GuardEvent::FenceChecked`] for each held VIP.
     Renew(Vec<usize>),
-    /// Waits for [`Event::Renewed`].
+    /// Waits for [`GuardEvent::Renewed`].
     AwaitRenewal,
     /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and
     /// [`GuardedVip::is_moving`].
@@ -268,12 +269,12 @@ impl Guard {
         &self.vips
     }
 
-    /// Handles an event. Pass [`Event::Orders`] and [`Event::Deadline`] only when no action is
-    /// left.
-    pub fn handle(&mut self, event: Event, now: Time) {
+    /// Handles an event. Pass [`GuardEvent::Orders`] and [`GuardEvent::Deadline`] only when no
+    /// action is left.
+    pub fn handle(&mut self, event: GuardEvent, now: Time) {
         match event {
-            Event::Orders(orders) => self.handle_orders(orders, now),
-            Event::DaemonEnded => {
+            GuardEvent::Orders(orders) => self.handle_orders(orders, now),
+            GuardEvent::DaemonEnded => {
                 self.vips
                     .iter_mut()
                     .for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
@@ -293,15 +294,15 @@ impl Guard {
                 ]);
             }
             // Overdue holds end first, so that they are neither renewed nor announced.
-            Event::Deadline => {
+            GuardEvent::Deadline => {
                 self.steps.extend([
                     PlannedStep::EndOverdueHolds,
                     PlannedStep::Renew,
                     PlannedStep::Announce,
                 ]);
             }
-            Event::Finished(refused) => self.refused = refused,
-            Event::Renewed(refused) => {
+            GuardEvent::Finished(refused) => self.refused = refused,
+            GuardEvent::Renewed(refused) => {
                 // A refused renewal needs no action: the hold ends with its old lease.
                 let (leased_at, vips) = self.renewal.take().unwrap_or_default();
                 for vip in without(&vips, &refused) {
@@ -314,7 +315,7 @@ impl Guard {
                     }
                 }
             }
-            Event::MoveRulesRefused => {
+            GuardEvent::MoveRulesRefused => {
                 // End all draining. Without the firewall rules, this node would answer ARP requests
                 // for a VIP that it doesn't hold.
                 let draining = self.all(|vip| vip.is_draining);
@@ -326,7 +327,7 @@ impl Guard {
                 self.act_for(draining.clone(), GuardAction::ResetConnections);
                 self.then([PlannedStep::EndDraining(draining)]);
             }
-            Event::FenceChecked(vip, is_open) => {
+            GuardEvent::FenceChecked(vip, is_open) => {
                 if self.vips[vip]
                     .hold
                     .as_mut()
@@ -344,14 +345,14 @@ impl Guard {
                         });
                 }
             }
-            Event::WasDraining(vip) => self.vips[vip].left_at = Some(now),
-            Event::AddressMissing(vip) => {
+            GuardEvent::WasDraining(vip) => self.vips[vip].left_at = Some(now),
+            GuardEvent::AddressMissing(vip) => {
                 if self.vips[vip].is_held(now) {
                     self.then([PlannedStep::Remove(vec![vip], Reason::Removed)]);
                 }
             }
-            Event::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
-            Event::Claimed(vip, mac) => {
+            GuardEvent::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
+            GuardEvent::Claimed(vip, mac) => {
                 self.report(
                     vip,
                     VipReport::Answered {
@@ -360,8 +361,8 @@ impl Guard {
                     },
                 );
             }
-            Event::Probed(vip, mac) => self.vips[vip].record_competitor(mac, now),
-            Event::EchoReply(vip) => self.vips[vip].record_echo_reply(now),
+            GuardEvent::Probed(vip, mac) => self.vips[vip].record_competitor(mac, now),
+            GuardEvent::EchoReply(vip) => self.vips[vip].record_echo_reply(now),
         }
     }
 
@@ -384,7 +385,7 @@ impl Guard {
         self.actions.pop_front()
     }
 
-    /// When [`Event::Deadline`] is due, if ever.
+    /// When [`GuardEvent::Deadline`] is due, if ever.
     pub fn next_deadline(&self) -> Option<Time> {
         let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
         let needs_renewal =
@@ -993,8 +994,8 @@ mod tests {
         let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, now);
         let mut actions_after = |orders: &[VipOrder]| -> Vec<GuardAction> {
             let orders = orders.iter().map(|order| (VipId(0), *order));
-            guard.handle(Event::Orders(orders.collect()), now);
-            guard.handle(Event::Deadline, now);
+            guard.handle(GuardEvent::Orders(orders.collect()), now);
+            guard.handle(GuardEvent::Deadline, now);
             std::iter::from_fn(|| guard.next_action(now)).collect()
         };
         actions_after(&[VipOrder::Hold {
@@ -1028,7 +1029,7 @@ mod tests {
             Time::ZERO,
         );
         let probes = (0..500).map(|id| (VipId(id), VipOrder::Probe(ProbeTarget::ALL, Time::ZERO)));
-        guard.handle(Event::Orders(probes.collect()), Time::ZERO);
+        guard.handle(GuardEvent::Orders(probes.collect()), Time::ZERO);
         let actions: Vec<GuardAction> =
             std::iter::from_fn(|| guard.next_action(Time::ZERO)).collect();
         let count = |actions: &[GuardAction]| {

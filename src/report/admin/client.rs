@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::daemon::ReloadScope;
 use super::daemon::{AdoptRequest, Reloaded};
-use super::events::{Event, EventList};
+use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
 use super::{operator_api, tls};
@@ -284,7 +284,7 @@ fn request_change<T: DeserializeOwned>(
 pub fn follow_events(
     target: &ServerAddress,
     after: u64,
-    mut handle: impl FnMut(Event) -> ControlFlow<()>,
+    mut handle: impl FnMut(StoredEvent) -> ControlFlow<()>,
 ) -> Result<(), ClientError> {
     let get = Request::get("/api/v1/events")
         .header(header::ACCEPT, "text/event-stream")
@@ -488,7 +488,7 @@ struct EventParser {
 impl EventParser {
     /// Adds the next bytes of the stream, and returns the events that they complete. Other blocks
     /// of the stream, such as comments, are skipped.
-    fn push(&mut self, data: &[u8]) -> Vec<Event> {
+    fn push(&mut self, data: &[u8]) -> Vec<StoredEvent> {
         self.buffer.extend_from_slice(data);
         let mut events = Vec::new();
         let mut rest = &self.buffer[..];

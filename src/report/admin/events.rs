@@ -30,7 +30,7 @@ const RETRY_MS: u32 = 1000;
 
 /// An event in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Event {
+pub struct StoredEvent {
     /// The event's time in microseconds since the Unix epoch, or more if that id is taken. So ids
     /// ascend even across restarts.
     pub id: u64,
@@ -47,13 +47,13 @@ pub struct EventList {
     /// How many events the node lost since its start because they came too fast.
     pub dropped: u64,
     /// The events, the oldest first.
-    pub events: Vec<Event>,
+    pub events: Vec<StoredEvent>,
 }
 
 /// The latest events of this node. Clones share them. Each event is also stored as a line of JSON,
 /// so that [`save`](Self::save) takes little time during an upgrade.
 #[derive(Debug, Clone, Default)]
-pub struct EventLog(watch::Sender<VecDeque<(Arc<Event>, String)>>);
+pub struct EventLog(watch::Sender<VecDeque<(Arc<StoredEvent>, String)>>);
 
 impl EventLog {
     /// Adds an event, and wakes the subscribers.
@@ -68,7 +68,7 @@ impl EventLog {
             if events.len() == MAX_EVENTS {
                 events.pop_front();
             }
-            events.push_back((Arc::new(Event { id, fields }), line));
+            events.push_back((Arc::new(StoredEvent { id, fields }), line));
         });
     }
 
@@ -82,7 +82,7 @@ impl EventLog {
     }
 
     /// The stored events with an id above `id`.
-    pub(super) fn after(&self, id: u64) -> Vec<Arc<Event>> {
+    pub(super) fn after(&self, id: u64) -> Vec<Arc<StoredEvent>> {
         let events = self.0.borrow();
         let first = events.partition_point(|(event, _)| event.id <= id);
         events

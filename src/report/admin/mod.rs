@@ -35,7 +35,7 @@ pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, ReloadScope,
     Reloaded, RequestCounts, Sources,
 };
-pub use events::{Event, EventList, EventLog};
+pub use events::{EventList, EventLog, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{
     OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend, parse_node,

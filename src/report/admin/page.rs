@@ -17,7 +17,7 @@ use maud::{DOCTYPE, Markup, html};
 use serde_json::Value;
 
 use super::context::Context;
-use super::events::Event;
+use super::events::StoredEvent;
 use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
 use crate::status::{MemberState, ProblemText, Serving, Status};
@@ -82,7 +82,7 @@ struct Page<'a> {
     /// Whether this node accepts changes from the page.
     has_token: bool,
     /// The events to show, the latest first.
-    events: &'a [Arc<Event>],
+    events: &'a [Arc<StoredEvent>],
     /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
     now: Timestamp,
@@ -244,7 +244,7 @@ fn node(status: &Status) -> Markup {
     }
 }
 
-fn events(events: &[Arc<Event>]) -> Markup {
+fn events(events: &[Arc<StoredEvent>]) -> Markup {
     html! {
         section #events aria-labelledby="events-title" {
             h2 #events-title { "Events " small { "(UTC)" } }
@@ -254,7 +254,7 @@ fn events(events: &[Arc<Event>]) -> Markup {
     }
 }
 
-fn event(event: &Event) -> Markup {
+fn event(event: &StoredEvent) -> Markup {
     let text = |key: &str| {
         event
             .fields

@@ -21,7 +21,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
-use chinthe_core::guard::{Event, Guard, GuardedVip, Part, Report};
+use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report};
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence before it waits: an interface can disappear
@@ -160,7 +160,7 @@ impl Firewall {
         let moves = self.moves(guard.vips(), interfaces);
         if let Err(error) = self.reporter.wait_for(self.move_rules.replace(moves)).await {
             self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
-            guard.handle(Event::MoveRulesRefused, now());
+            guard.handle(GuardEvent::MoveRulesRefused, now());
         }
     }
 
@@ -243,7 +243,7 @@ impl Firewall {
         }
         let fence = &mut self.fence;
         for (vip, is_open) in fence.finished_check() {
-            guard.handle(Event::FenceChecked(vip, is_open), now());
+            guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
         }
         let was_removed = fence.was_removed(changed.contains(&Family::Netdev), now());
         let is_due = fence

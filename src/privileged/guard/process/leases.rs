@@ -12,7 +12,7 @@ use crate::guard::clock::now;
 use crate::guard::protocol::GuardConfig;
 use crate::guard::ring::next_hop;
 use chinthe_core::Mac;
-use chinthe_core::guard::{Event, Guard, Part, Report};
+use chinthe_core::guard::{Guard, GuardEvent, Part, Report};
 
 /// Adds, renews and removes addresses, and passes the results to the guard.
 pub(super) struct Leases {
@@ -85,7 +85,7 @@ impl Leases {
         self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
         self.reporter
             .refused_addresses("renew the lease of", &refused);
-        guard.handle(Event::Renewed(vips_with(&refused, guard)), now());
+        guard.handle(GuardEvent::Renewed(vips_with(&refused, guard)), now());
     }
 
     fn report_route(&mut self, refusal: Option<String>) {
@@ -149,7 +149,7 @@ impl Leases {
                 &mut batch,
             );
             if has_grown {
-                guard.handle(Event::InterfaceChanged(at), now());
+                guard.handle(GuardEvent::InterfaceChanged(at), now());
             }
         }
         batch
@@ -208,7 +208,7 @@ impl Leases {
         // The next renewal reports a route that is missing.
         refused.remove(&ANY_ROUTE);
         self.reporter.refused_addresses(action, &refused);
-        guard.handle(Event::Finished(vips_with(&refused, guard)), now());
+        guard.handle(GuardEvent::Finished(vips_with(&refused, guard)), now());
     }
 
     /// Removes what an earlier guard has added: these VIPs, those on the loopback interface that
@@ -259,7 +259,7 @@ impl Leases {
                 .iter()
                 .any(|found| guard.vips()[vip].config.addresses.contains(&found.ip))
             {
-                guard.handle(Event::AddressMissing(vip), now());
+                guard.handle(GuardEvent::AddressMissing(vip), now());
             }
         }
         for found in all.iter().filter(|found| found.is_lease) {
@@ -272,7 +272,7 @@ impl Leases {
                     continue;
                 }
                 // The ring still passes packets on.
-                guard.handle(Event::WasDraining(vip), now());
+                guard.handle(GuardEvent::WasDraining(vip), now());
                 batch.remove(LOOPBACK, found.ip);
             } else if self.former_addresses.contains(&found.ip) {
                 batch.remove(found.interface, found.ip);
@@ -320,14 +320,14 @@ impl Leases {
             .filter(|vip| interfaces.is_usable_for(*vip))
         {
             if update.is_replaced {
-                guard.handle(Event::InterfaceChanged(vip), now());
+                guard.handle(GuardEvent::InterfaceChanged(vip), now());
             }
             if !self
                 .addresses(vip)
                 .iter()
                 .all(|address| update.present.contains(address))
             {
-                guard.handle(Event::AddressMissing(vip), now());
+                guard.handle(GuardEvent::AddressMissing(vip), now());
             }
         }
     }

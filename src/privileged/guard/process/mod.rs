@@ -29,7 +29,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::launcher::channel::{Channel, Received};
 use crate::netlink::drops;
-use chinthe_core::guard::{Event, Guard, GuardAction, Report};
+use chinthe_core::guard::{Guard, GuardAction, GuardEvent, Report};
 
 use super::address::Change;
 use super::clock::now;
@@ -88,7 +88,7 @@ impl GuardProcess {
                 return Ok(());
             }
             let more = network_readable && self.read_replies();
-            self.guard.handle(Event::Deadline, now());
+            self.guard.handle(GuardEvent::Deadline, now());
             self.carry_out_actions().await;
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
                 self.follow_interfaces(None).await;
@@ -170,14 +170,14 @@ impl GuardProcess {
             let event = match self.orders.get_mut().receive()? {
                 Received::Messages(orders, _) => self.sort_orders(orders),
                 Received::Nothing => return Ok(()),
-                Received::Closed => Event::DaemonEnded,
+                Received::Closed => GuardEvent::DaemonEnded,
             };
             self.guard.handle(event, now());
         }
     }
 
     /// Applies the orders that are settings of this process, and returns the others.
-    fn sort_orders(&mut self, orders: Vec<Order>) -> Event {
+    fn sort_orders(&mut self, orders: Vec<Order>) -> GuardEvent {
         let mut for_vips = Vec::new();
         for order in orders {
             match order {
@@ -221,7 +221,7 @@ impl GuardProcess {
                 Order::Vip(id, order) => for_vips.push((id, order)),
             }
         }
-        Event::Orders(for_vips)
+        GuardEvent::Orders(for_vips)
     }
 
     async fn carry_out_actions(&mut self) {
@@ -256,7 +256,7 @@ impl GuardProcess {
                 let unusable = (0..self.interfaces.vips.len())
                     .filter(|vip| !self.interfaces.is_usable_for(*vip));
                 self.guard
-                    .handle(Event::Finished(unusable.collect()), now());
+                    .handle(GuardEvent::Finished(unusable.collect()), now());
             }
 
             GuardAction::RemoveLeftovers(vips) => {

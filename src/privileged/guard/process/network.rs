@@ -9,7 +9,7 @@ use std::task::Poll;
 use super::interfaces::{Interface, Interfaces};
 use super::reachability::ReachabilityWatch;
 use super::reporter::Reporter;
-use chinthe_core::guard::{Event, ProbeTarget, VipReport};
+use chinthe_core::guard::{GuardEvent, ProbeTarget, VipReport};
 use chinthe_core::{Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
@@ -115,7 +115,7 @@ pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
 pub(super) fn read_replies(
     interfaces: &Interfaces,
     reachability: &mut ReachabilityWatch,
-) -> (Vec<Event>, bool) {
+) -> (Vec<GuardEvent>, bool) {
     let mut events = Vec::new();
     let mut claims = BTreeSet::new();
     let mut more = false;
@@ -133,7 +133,7 @@ pub(super) fn read_replies(
                 .read_replies()
                 .into_iter()
                 .filter_map(vip_with)
-                .map(Event::EchoReply),
+                .map(GuardEvent::EchoReply),
         );
         let (packets, has_more) = open.neighbours.read_packets();
         more |= has_more;
@@ -147,7 +147,7 @@ pub(super) fn read_replies(
                     None => reachability.record_packet(at, address, mac),
                 },
                 AddressUse::Probed(address) => {
-                    events.extend(vip_with(address).map(|vip| Event::Probed(vip, mac)));
+                    events.extend(vip_with(address).map(|vip| GuardEvent::Probed(vip, mac)));
                 }
             }
         }
@@ -155,7 +155,7 @@ pub(super) fn read_replies(
     events.extend(
         claims
             .into_iter()
-            .map(|(vip, mac)| Event::Claimed(vip, mac)),
+            .map(|(vip, mac)| GuardEvent::Claimed(vip, mac)),
     );
     (events, more)
 }

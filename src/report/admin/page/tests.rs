@@ -19,7 +19,7 @@ fn render(status: &Status) -> String {
     render_with(status, &OverrideList::default(), &[])
 }
 
-fn render_with(status: &Status, overrides: &OverrideList, events: &[Arc<Event>]) -> String {
+fn render_with(status: &Status, overrides: &OverrideList, events: &[Arc<StoredEvent>]) -> String {
     let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
     document(&Page {
         status,
@@ -172,7 +172,7 @@ fn names_and_values_from_other_nodes_are_escaped() {
     let page = render_with(
         &status,
         &OverrideList::default(),
-        &[Arc::new(Event { id: 7, fields })],
+        &[Arc::new(StoredEvent { id: 7, fields })],
     );
     assert!(
         !page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""),
@@ -191,7 +191,7 @@ fn an_event_is_a_sentence_and_has_its_fields_on_request() {
             .map(|(key, value)| (key.to_owned(), value.into())),
     );
     let html = |fields: &Map<_, _>| {
-        event(&Event {
+        event(&StoredEvent {
             id: 7,
             fields: fields.clone(),
         })
