@@ -95,14 +95,14 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
 }
 
 /// A node without peers, whose guard does at once what it is asked to do.
-struct Node {
+struct TestNode {
     core: Core,
     now: Time,
     /// The outputs since the last reload.
     outputs: Vec<Output>,
 }
 
-impl Node {
+impl TestNode {
     /// A node that holds its VIP. Its backends are up, and its checks succeed.
     fn holding(settings: Settings) -> Self {
         let backends = settings.services[0].backends.clone();
@@ -208,7 +208,7 @@ impl Node {
 #[test]
 fn a_reload_of_the_same_settings_changes_nothing() {
     let same = || settings(101, &["web1", "web2"], &["disk"]);
-    let mut node = Node::holding(same());
+    let mut node = TestNode::holding(same());
     let term = node.core.vips()[0].term();
     let priority = node.priority();
     for _ in 0..3 {
@@ -225,7 +225,7 @@ fn a_reload_of_the_same_settings_changes_nothing() {
 
 #[test]
 fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     node.reload(settings(90, &["web1"], &[]));
     assert_eq!(node.priority(), 92);
     node.run_for(Duration::from_secs(1));
@@ -235,7 +235,7 @@ fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
 #[test]
 fn a_vip_whose_addresses_are_all_replaced_is_released_and_acquired_with_probes() {
     let mut settings = settings(101, &["web1"], &[]);
-    let mut node = Node::holding(settings.clone());
+    let mut node = TestNode::holding(settings.clone());
     settings.vips[0].addresses = vec![address(101).ip()];
     node.reload(settings);
     node.run_for(Duration::from_secs(1));
@@ -252,7 +252,7 @@ fn a_vip_whose_addresses_are_all_replaced_is_released_and_acquired_with_probes()
 
 #[test]
 fn backends_keep_their_health_and_new_ones_are_unknown() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     (0..3).for_each(|_| node.check_backend("web1", false));
     node.reload(settings(101, &["web3", "web2", "web1"], &[]));
     assert_eq!(
@@ -269,7 +269,7 @@ fn backends_keep_their_health_and_new_ones_are_unknown() {
 
 #[test]
 fn the_health_of_a_backend_with_a_new_address_is_unknown() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let mut moved = settings(101, &["web1", "web2"], &[]);
     moved.services[0].backends[1].address = BackendAddress::Fixed(address(2));
     node.reload(moved);
@@ -278,7 +278,7 @@ fn the_health_of_a_backend_with_a_new_address_is_unknown() {
 
 #[test]
 fn a_service_with_only_new_backends_stays_healthy_until_they_have_been_checked() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     node.reload(settings(101, &["web2", "web3"], &[]));
     assert_eq!(node.priority(), 103);
     node.check_backend("web2", false);
@@ -289,7 +289,7 @@ fn a_service_with_only_new_backends_stays_healthy_until_they_have_been_checked()
 
 #[test]
 fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     let mut with_mail = settings(101, &["web1"], &[]);
     let mail = backend_settings("mail1");
     with_mail.services.insert(
@@ -330,7 +330,7 @@ fn an_incomplete_round_waits_for_new_backends_too() {
 
 #[test]
 fn checks_keep_their_verdicts() {
-    let mut node = Node::holding(settings(101, &["web1"], &["disk", "link"]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &["disk", "link"]));
     node.handle(Input::CommandChecked {
         check: check("link"),
         failure: Some(crate::CommandFailure::Number(1)),
@@ -346,7 +346,7 @@ fn checks_keep_their_verdicts() {
 
 #[test]
 fn a_new_check_releases_no_vip_before_its_first_result() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     for _ in 0..2 {
         let mut tracked = settings(101, &["web1"], &["disk"]);
         tracked.vips[0].track[1].1.weight = 0;
@@ -370,7 +370,7 @@ fn the_link_of_another_vip_does_not_matter() {
         ..two.vips[0].clone()
     };
     two.vips.push(other);
-    let mut node = Node::holding(two);
+    let mut node = TestNode::holding(two);
     for state in [LinkState::Up, LinkState::Down, LinkState::Up] {
         node.handle(Input::Link {
             vip: VipId(2),
@@ -383,7 +383,7 @@ fn the_link_of_another_vip_does_not_matter() {
 
 #[test]
 fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let set = |state, milliseconds| Input::Override {
         target: OverrideTarget::Backend {
             service: "web".into(),
@@ -415,7 +415,7 @@ fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
 
 #[test]
 fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let drain = |backend: &str, milliseconds| Input::Override {
         target: OverrideTarget::Backend {
             service: "web".into(),
@@ -452,8 +452,8 @@ fn saved_settings() -> Settings {
 }
 
 /// A holder with a failed backend and a failed check.
-fn old_daemon() -> Node {
-    let mut old = Node::holding(saved_settings());
+fn old_daemon() -> TestNode {
+    let mut old = TestNode::holding(saved_settings());
     (0..3).for_each(|_| old.check_backend("web2", false));
     old.handle(Input::FileChecked {
         check: check("disk"),
@@ -462,7 +462,7 @@ fn old_daemon() -> Node {
     old
 }
 
-fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
+fn new_daemon(json: &str, settings: Settings, now: Time) -> TestNode {
     // The new daemon has started a second before it gets the old one's state.
     let mut core = Core::new(settings, now - Duration::from_secs(1));
     core.restore(
@@ -474,7 +474,7 @@ fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
         core.vips()[0].candidacy().effective_priority > 1,
         "its first advertisement has its priority"
     );
-    let mut node = Node {
+    let mut node = TestNode {
         core,
         now,
         outputs: Vec::new(),
@@ -606,7 +606,7 @@ fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option
 
 /// Handles each input in a round of its own. Valgrind counts the instructions of this function.
 #[inline(never)]
-fn counted(node: &mut Node, inputs: Vec<Input>) {
+fn counted(node: &mut TestNode, inputs: Vec<Input>) {
     for input in inputs {
         node.handle(input);
         std::hint::black_box(node.core.next_deadline(node.now));
@@ -629,7 +629,7 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
             failure: (!success).then_some(crate::CheckFailure::Refused),
         });
         counted(
-            &mut Node::holding(settings(100, &names, &[])),
+            &mut TestNode::holding(settings(100, &names, &[])),
             inputs.into(),
         );
     };
@@ -645,14 +645,14 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
 }
 
 /// A node that holds this many VIPs.
-fn holder_of(vips: u32) -> Node {
+fn holder_of(vips: u32) -> TestNode {
     let mut settings = settings(100, &["web1"], &[]);
     let first = settings.vips[0].clone();
     settings.vips.extend((2..=vips).map(|id| VipSettings {
         id: VipId(u64::from(id)),
         ..first.clone()
     }));
-    let mut node = Node::holding(Settings {
+    let mut node = TestNode::holding(Settings {
         hang_timeout: Duration::from_secs(2),
         ..settings
     });
@@ -689,7 +689,7 @@ fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
 
 /// An advertisement of a backup for all VIPs of `node`. It has priority 60 for the first `raised`
 /// of them, and 50 for the rest.
-fn advertisement_of_backup(node: &Node, raised: usize) -> Input {
+fn advertisement_of_backup(node: &TestNode, raised: usize) -> Input {
     let entry = |(index, vip): (usize, &VipInstance)| VipAdvertisement {
         vip: vip.id(),
         state: VipState::Backup,
@@ -738,7 +738,7 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
 
 #[test]
 fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     node.handle(Input::Link {
         vip: VIP,
         state: LinkState::Down,
@@ -754,7 +754,7 @@ fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
 #[test]
 fn a_vip_that_is_removed_and_added_again_uses_no_term_twice() {
     let with_vip = settings(100, &["a"], &[]);
-    let mut node = Node::holding(with_vip.clone());
+    let mut node = TestNode::holding(with_vip.clone());
     let last_term = node.core.vips()[0].term();
     node.reload(Settings {
         vips: Vec::new(),

@@ -181,10 +181,10 @@ enum PlannedStep {
     EndDraining(Vec<usize>),
     RemovedFromLoopback,
     EndOverdueHolds,
-    Remove(Vec<usize>, Reason),
+    Remove(Vec<usize>, RemovalReason),
     /// Reports VIPs after their addresses were removed. Each comes with the term of the hold that
     /// has ended.
-    Removed(Vec<(usize, Option<u32>)>, Reason),
+    Removed(Vec<(usize, Option<u32>)>, RemovalReason),
     Exit,
 }
 
@@ -198,7 +198,7 @@ struct NewHold {
 
 /// Why the guard removes addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum RemovalReason {
     Released,
     /// Another program has removed one of the VIP's addresses. The guard doesn't resign: the daemon
     /// decides which node acquires the VIP.
@@ -285,7 +285,7 @@ impl Guard {
                 // the loopback interface, hidden from ARP, because a reset can be sent only from an
                 // address that the kernel has.
                 self.steps.extend([
-                    PlannedStep::Remove(held, Reason::DaemonEnded),
+                    PlannedStep::Remove(held, RemovalReason::DaemonEnded),
                     PlannedStep::Hide(moved.clone()),
                     PlannedStep::Reset,
                     PlannedStep::EndDraining(draining),
@@ -341,14 +341,14 @@ impl Guard {
                         .push_back(if self.vips[vip].is_blocked_too_often(now) {
                             PlannedStep::Act(GuardAction::UninstallFence(Some(vip)))
                         } else {
-                            PlannedStep::Remove(vec![vip], Reason::Abandoned)
+                            PlannedStep::Remove(vec![vip], RemovalReason::Abandoned)
                         });
                 }
             }
             GuardEvent::WasDraining(vip) => self.vips[vip].left_at = Some(now),
             GuardEvent::AddressMissing(vip) => {
                 if self.vips[vip].is_held(now) {
-                    self.then([PlannedStep::Remove(vec![vip], Reason::Removed)]);
+                    self.then([PlannedStep::Remove(vec![vip], RemovalReason::Removed)]);
                 }
             }
             GuardEvent::InterfaceChanged(vip) => self.vips[vip].announce_again(true, now),
@@ -590,7 +590,7 @@ impl Guard {
             PlannedStep::EndOverdueHolds => {
                 self.remove(
                     self.all(|vip| vip.hold.is_some() && !vip.is_held(now)),
-                    Reason::Abandoned,
+                    RemovalReason::Abandoned,
                     now,
                 );
             }
@@ -677,7 +677,7 @@ impl Guard {
         ];
         let holds = [
             PlannedStep::Confirm(continued),
-            PlannedStep::Remove(lost, Reason::NotInherited),
+            PlannedStep::Remove(lost, RemovalReason::NotInherited),
         ];
         self.then(holds.into_iter().chain(start.map(PlannedStep::Act)));
     }
@@ -690,7 +690,7 @@ impl Guard {
                 // node may hold the VIP by now.
                 if self.vips[vip].lingers_until.is_some() {
                     self.steps
-                        .push_back(PlannedStep::Remove(vec![vip], Reason::Released));
+                        .push_back(PlannedStep::Remove(vec![vip], RemovalReason::Released));
                 } else {
                     self.report(vip, VipReport::Released);
                 }
@@ -736,7 +736,7 @@ impl Guard {
         // `then` puts steps at the front of the queue, so the following groups run in reverse
         // order.
         self.then([
-            PlannedStep::Remove(refused, Reason::Refused),
+            PlannedStep::Remove(refused, RemovalReason::Refused),
             PlannedStep::EndOverdueHolds,
         ]);
         self.remove_from_loopback(drained);
@@ -767,7 +767,7 @@ impl Guard {
             // The rules hide a draining VIP before the loopback interface has it.
             PlannedStep::Act(GuardAction::UpdateMoveRules),
             PlannedStep::AddToLoopback(draining),
-            PlannedStep::Remove(vips, Reason::Released),
+            PlannedStep::Remove(vips, RemovalReason::Released),
             PlannedStep::Act(GuardAction::SendReports),
             PlannedStep::EndDraining(others),
             PlannedStep::Act(GuardAction::UpdateMoveRules),
@@ -794,7 +794,7 @@ impl Guard {
     }
 
     /// Ends the holds of VIPs, and removes their addresses.
-    fn remove(&mut self, vips: Vec<usize>, reason: Reason, now: Time) {
+    fn remove(&mut self, vips: Vec<usize>, reason: RemovalReason, now: Time) {
         if vips.is_empty() {
             return;
         }
@@ -850,7 +850,12 @@ impl Guard {
     /// Reports the VIPs whose addresses are gone, and resigns from them if the daemon can't. A VIP
     /// that the kernel has refused to remove gets neither report nor resignation, because no peer
     /// may take it over yet.
-    fn finish_removal(&mut self, mut ended: Vec<(usize, Option<u32>)>, reason: Reason, now: Time) {
+    fn finish_removal(
+        &mut self,
+        mut ended: Vec<(usize, Option<u32>)>,
+        reason: RemovalReason,
+        now: Time,
+    ) {
         let kept = self.take_lingering(now);
         if ended
             .iter()
@@ -869,15 +874,17 @@ impl Guard {
         let report = match reason {
             // Read the interfaces first. Their state usually shows the daemon why the kernel has
             // refused the address, and when to try again.
-            Reason::Refused => {
+            RemovalReason::Refused => {
                 return self.then([
                     PlannedStep::Act(GuardAction::ReadInterfaces),
                     PlannedStep::ReportRefused(all),
                 ]);
             }
-            Reason::Released => VipReport::Released,
-            Reason::Removed => VipReport::Removed,
-            Reason::NotInherited | Reason::Abandoned | Reason::DaemonEnded => VipReport::Expired,
+            RemovalReason::Released => VipReport::Released,
+            RemovalReason::Removed => VipReport::Removed,
+            RemovalReason::NotInherited | RemovalReason::Abandoned | RemovalReason::DaemonEnded => {
+                VipReport::Expired
+            }
         };
         ended.retain(|(vip, _)| !kept.contains(vip));
         let mut resignations = Vec::new();
@@ -891,13 +898,16 @@ impl Guard {
             }));
             self.report(at, report.clone());
         }
-        if matches!(reason, Reason::Abandoned | Reason::DaemonEnded) {
+        if matches!(
+            reason,
+            RemovalReason::Abandoned | RemovalReason::DaemonEnded
+        ) {
             self.actions
                 .push_back(GuardAction::Resign(resignations.clone()));
         }
         for pause in RESIGNATION_PAUSES
             .into_iter()
-            .filter(|_| reason == Reason::DaemonEnded)
+            .filter(|_| reason == RemovalReason::DaemonEnded)
         {
             self.actions.extend([
                 GuardAction::Pause(pause),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 pub(crate) use self::readiness::Readiness;
 
-use self::readiness::Facts;
+use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
 use crate::election::quorum::Quorum;
 use crate::event::{Effects, Output};
@@ -149,7 +149,7 @@ impl NodeState {
             effects.wakes_all_vips = true;
         }
         transfers.update(members, now);
-        let facts = Facts {
+        let facts = ReadinessFacts {
             listening: services.are_listening(),
             round_complete: services.is_round_complete(),
             is_receiving: transfers.is_receiving(members, now),

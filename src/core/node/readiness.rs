@@ -68,7 +68,7 @@ pub(crate) struct Readiness {
 
 /// The facts from which a node's readiness follows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Facts {
+pub(crate) struct ReadinessFacts {
     /// All services accept connections.
     pub(crate) listening: bool,
     /// Every backend has been checked since the round of health checks started.
@@ -130,7 +130,7 @@ impl Readiness {
 
     /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
     /// round of health checks.
-    pub(crate) fn update(&mut self, facts: &Facts, now: Time) -> bool {
+    pub(crate) fn update(&mut self, facts: &ReadinessFacts, now: Time) -> bool {
         // The node stops waiting for peers when it has seen all configured ones. If none is
         // configured, any peer is enough, unless all that it has seen are already gone.
         let all_seen = facts.peers_seen >= self.expected_peers.max(1);
@@ -224,7 +224,7 @@ mod tests {
     };
 
     /// The facts of a healthy node with one peer.
-    const HEALTHY: Facts = Facts {
+    const HEALTHY: ReadinessFacts = ReadinessFacts {
         listening: true,
         round_complete: true,
         is_receiving: false,
@@ -247,15 +247,15 @@ mod tests {
     #[test]
     fn a_node_is_ready_once_it_listens_and_has_checked_its_backends_and_seen_its_peers() {
         for facts in [
-            Facts {
+            ReadinessFacts {
                 listening: false,
                 ..HEALTHY
             },
-            Facts {
+            ReadinessFacts {
                 round_complete: false,
                 ..HEALTHY
             },
-            Facts {
+            ReadinessFacts {
                 peers_seen: 0,
                 ..HEALTHY
             },
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn a_node_without_peers_is_ready_after_one_second() {
         for expected_peers in [0, 1] {
-            let alone = Facts {
+            let alone = ReadinessFacts {
                 peers_seen: 0,
                 ..HEALTHY
             };
@@ -292,7 +292,7 @@ mod tests {
     fn without_configured_peers_a_node_is_ready_once_any_peer_has_been_seen() {
         let mut readiness = node(0, Duration::ZERO);
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 peers_seen: 0,
                 ..HEALTHY
             },
@@ -307,7 +307,7 @@ mod tests {
     fn without_configured_peers_a_peer_that_is_already_gone_does_not_settle_the_membership() {
         let mut readiness = node(0, Duration::from_secs(1));
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 peers_gone: true,
                 ..HEALTHY
             },
@@ -329,7 +329,7 @@ mod tests {
     {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts {
+        let no_peers = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             ..HEALTHY
@@ -340,7 +340,7 @@ mod tests {
             None,
             "the peers alone may have died"
         );
-        let isolated = Facts {
+        let isolated = ReadinessFacts {
             backends_reached: false,
             backends_failed: true,
             ..no_peers
@@ -348,7 +348,7 @@ mod tests {
         assert!(readiness.update(&isolated, at(6000)));
         assert_eq!(readiness.ineligibility(), Some(Cause::Isolated));
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 round_complete: false,
                 ..HEALTHY
             },
@@ -367,14 +367,14 @@ mod tests {
     fn the_end_of_an_isolation_counts_as_a_start() {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts {
+        let no_peers = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             peers_ready: 0,
             ..HEALTHY
         };
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 backends_reached: false,
                 backends_failed: true,
                 ..no_peers
@@ -382,7 +382,7 @@ mod tests {
             at(20_000),
         );
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 peers_ready: 0,
                 ..HEALTHY
             },
@@ -395,14 +395,14 @@ mod tests {
     fn a_node_that_loses_its_backends_long_after_its_peers_stays_ready() {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts {
+        let no_peers = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             ..HEALTHY
         };
         readiness.update(&no_peers, at(1000));
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 backends_reached: false,
                 backends_failed: true,
                 ..no_peers
@@ -417,7 +417,7 @@ mod tests {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
         // In maintenance there are no health checks: the backends are neither reached nor failed.
-        let facts = Facts {
+        let facts = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             backends_reached: false,
@@ -447,7 +447,7 @@ mod tests {
     #[test]
     fn a_node_does_not_wait_for_the_state_of_the_cluster_when_all_peers_are_gone() {
         let timeout = Duration::from_secs(2);
-        let gone = Facts {
+        let gone = ReadinessFacts {
             peers_gone: true,
             ..HEALTHY
         };

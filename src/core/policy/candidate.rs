@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::comparison::{COMPARISON_DELAY, Counts, Measured};
+use super::comparison::{COMPARISON_DELAY, ComparedAbilities, Measured};
 use super::failback::Damping;
-use super::path::Path;
+use super::path::PathPolicy;
 use super::priority::{Candidacy, Contribution};
 use super::reach::{Comparison, Reach};
 use crate::election::{self, Own, Rank};
@@ -69,7 +69,7 @@ pub(crate) struct Candidate {
     /// Whether a gateway on the VIP's interface answers; `None` if it has none.
     pub(crate) reaches_gateway: Option<bool>,
     pub(crate) reach: Reach,
-    pub(crate) path: Path,
+    pub(crate) path: PathPolicy,
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(crate) moved_to: Option<MemberId>,
@@ -103,7 +103,7 @@ pub(crate) struct SavedCandidate {
     mac: Mac,
     reaches_gateway: Option<bool>,
     reach: Reach,
-    path: Path,
+    path: PathPolicy,
     since: Time,
     peak_priority: u8,
     damping: Damping,
@@ -131,7 +131,7 @@ impl Candidate {
             // gateway.
             reaches_gateway: Some(false),
             reach: Reach::default(),
-            path: Path::default(),
+            path: PathPolicy::default(),
             group: Group::default(),
             moved_to: None,
             since: Time::ZERO,
@@ -278,7 +278,7 @@ impl Candidate {
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
         let is_all_active = self.settings.is_all_active;
-        let counts = Counts {
+        let counts = ComparedAbilities {
             ports: is_all_active || state != VipState::Active,
             backends: is_all_active,
         };
@@ -402,7 +402,7 @@ impl Candidate {
         // checks to rise, and it must not take the VIP from a holder that has them.
         let on_return = || {
             self.measured(context)
-                .disadvantage(&self.settings, Counts::ALL, context)
+                .disadvantage(&self.settings, ComparedAbilities::ALL, context)
         };
         let on_return = (now.since(self.since) < RETURN_TIME)
             .then(on_return)

@@ -38,12 +38,12 @@ pub(super) struct Measured<'a> {
 /// Selects whether a comparison of nodes includes their closed ports and their usable backends.
 /// These count only in some situations.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Counts {
+pub(super) struct ComparedAbilities {
     pub(super) ports: bool,
     pub(super) backends: bool,
 }
 
-impl Counts {
+impl ComparedAbilities {
     pub(super) const ALL: Self = Self {
         ports: true,
         backends: true,
@@ -63,7 +63,12 @@ impl<'a> Measured<'a> {
 
     /// Why this node is worse than `other`: the first thing that `other` does and this node can't.
     /// `None` if there is nothing.
-    pub(super) fn lacks(self, other: Self, vip: &VipSettings, counts: Counts) -> Option<Reason> {
+    pub(super) fn lacks(
+        self,
+        other: Self,
+        vip: &VipSettings,
+        counts: ComparedAbilities,
+    ) -> Option<Reason> {
         let own = self.abilities;
         let theirs = other.abilities;
         let has_closed_port = || {
@@ -101,7 +106,7 @@ impl<'a> Measured<'a> {
     pub(super) fn disadvantage(
         self,
         vip: &VipSettings,
-        counts: Counts,
+        counts: ComparedAbilities,
         context: &Context<'_>,
     ) -> Option<Reason> {
         let others = context
@@ -116,7 +121,7 @@ impl<'a> Measured<'a> {
             });
         others.map(|other| Measured::of(&other)).find_map(|other| {
             self.lacks(other, vip, counts)
-                .filter(|_| other.lacks(self, vip, Counts::ALL).is_none())
+                .filter(|_| other.lacks(self, vip, ComparedAbilities::ALL).is_none())
         })
     }
 }

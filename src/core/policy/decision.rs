@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use super::candidate::Candidate;
-use super::comparison::{Counts, Measured};
+use super::comparison::{ComparedAbilities, Measured};
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
@@ -182,7 +182,11 @@ impl<'a> Choice<'a> {
         let theirs = Measured::of(other);
         !theirs.abilities.awaits_check
             && theirs
-                .lacks(own.measured(self.context), &own.settings, Counts::ALL)
+                .lacks(
+                    own.measured(self.context),
+                    &own.settings,
+                    ComparedAbilities::ALL,
+                )
                 .is_none()
             && !own.path.is_shared_with(theirs.abilities, self.context)
             && (vip.neighbour.is_some() || own.reach.neighbour.is_none())

@@ -44,7 +44,7 @@ const HAND_OVER_PERIOD: Duration = Duration::from_secs(300);
 /// for its leader.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Path {
+pub(crate) struct PathPolicy {
     /// The holder whose path this node checks, and this node's verdict on it.
     #[serde(skip)]
     pub(crate) view: Option<(Holder, Verdict)>,
@@ -64,7 +64,7 @@ pub(crate) struct Path {
     hand_overs: Vec<Time>,
 }
 
-impl Path {
+impl PathPolicy {
     /// Updates the state from the members' path checks. `term` is that of this node's hold, if it
     /// has one. `holder` is another node that holds the VIP. `is_worse` is true if `comparison`
     /// finds that this node serves clients worse than another.

@@ -63,7 +63,7 @@ pub(super) struct Draining {
 
 /// What a draining depends on, apart from the node's state.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(super) struct DrainingFacts<'a> {
     pub(super) vip: &'a VipSettings,
     /// Why this node isn't eligible.
     pub(super) ineligibility: Option<Cause>,
@@ -158,11 +158,11 @@ impl Draining {
     /// has ended.
     pub(super) fn update(
         &mut self,
-        facts: Facts<'_>,
+        facts: DrainingFacts<'_>,
         context: &Context<'_>,
         outputs: &mut Vec<Output>,
     ) -> bool {
-        let Facts {
+        let DrainingFacts {
             vip,
             ineligibility,
             holder,
@@ -213,8 +213,8 @@ impl Draining {
 
     /// Decides which kinds of connections have to end now, and records the time. The next count
     /// resets them.
-    fn cut(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
-        let Facts {
+    fn cut(&mut self, facts: DrainingFacts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
+        let DrainingFacts {
             vip,
             holder,
             ring_works,

@@ -18,8 +18,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::addition::Addition;
-use self::draining::{Draining, Facts};
-use self::ring::{Membership, Role};
+use self::draining::{Draining, DrainingFacts};
+use self::ring::{Membership, RingRole};
 use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
 use crate::event::{Claimant, Output};
@@ -390,7 +390,7 @@ impl VipInstance {
         let Some(draining) = &mut self.draining else {
             return;
         };
-        let facts = Facts {
+        let facts = DrainingFacts {
             vip: &self.candidate.settings,
             ineligibility: self.candidate.ineligibility,
             holder,
@@ -697,8 +697,8 @@ impl VipInstance {
         self.candidate.lasting_disadvantage()
     }
 
-    fn role(&self, context: &Context<'_>) -> Role {
-        Role {
+    fn role(&self, context: &Context<'_>) -> RingRole {
+        RingRole {
             mac: self.candidate.mac,
             holds: self.holds_or_acquires(),
             held_since: self.election.hold().map(|(since, _)| since),

@@ -91,7 +91,7 @@ pub(crate) struct Membership {
 
 /// What the ring needs to know of this node's election and policy.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Role {
+pub(super) struct RingRole {
     pub(super) mac: Mac,
     /// This node holds the VIP, or is about to.
     pub(super) holds: bool,
@@ -118,7 +118,7 @@ impl Membership {
     }
     /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses
     /// now. If so, the request counts as made.
-    pub(super) fn take_request(&mut self, role: Role, now: Time) -> bool {
+    pub(super) fn take_request(&mut self, role: RingRole, now: Time) -> bool {
         if role.holds || !role.is_candidate {
             self.requested_at = None;
             return false;
@@ -149,7 +149,7 @@ impl Membership {
     pub(super) fn update(
         &mut self,
         vip: &VipSettings,
-        role: Role,
+        role: RingRole,
         holder: Option<MemberId>,
         context: &Context<'_>,
         outputs: &mut Vec<Output>,
@@ -217,7 +217,7 @@ impl Membership {
 
     /// The other nodes of the ring, including those that have fallen silent recently and may
     /// return.
-    fn others<'a>(&mut self, vip: VipId, role: Role, context: &Context<'a>) -> Vec<Other<'a>> {
+    fn others<'a>(&mut self, vip: VipId, role: RingRole, context: &Context<'a>) -> Vec<Other<'a>> {
         let now = context.now;
         let members = context.members;
         let holders = members
@@ -320,7 +320,7 @@ impl Membership {
     fn may_serve(
         &mut self,
         vip: &VipSettings,
-        role: Role,
+        role: RingRole,
         serving: &[Other<'_>],
         context: &Context<'_>,
     ) -> bool {
@@ -395,7 +395,7 @@ struct Other<'a> {
 /// although it may only pause.
 fn peer(
     vip: &VipSettings,
-    role: Role,
+    role: RingRole,
     holder: Option<MemberId>,
     context: &Context<'_>,
 ) -> Option<Mac> {

@@ -26,7 +26,7 @@ fn address(member: MemberId) -> IpAddr {
     Ipv4Addr::from_bits(0x0a00_0000 + member.0 as u32).into()
 }
 
-struct Node {
+struct TestNode {
     core: Core,
     now: Time,
     /// The other node's entry for the VIP, which it advertises at every interval; `None` if it is
@@ -44,7 +44,7 @@ struct Node {
     has_address: bool,
 }
 
-impl Node {
+impl TestNode {
     fn new(other: Option<VipAdvertisement>) -> Self {
         let vip = VipSettings {
             id: VIP,
@@ -232,15 +232,15 @@ fn on_other_node(state: VipState, term: u32) -> VipAdvertisement {
 
 /// How long a node needs for a free VIP while these machines probe its address.
 fn time_beside(other: Option<VipAdvertisement>, probed_by: &[Mac]) -> Duration {
-    let mut node = Node::new(other);
+    let mut node = TestNode::new(other);
     node.probed_by = probed_by.to_vec();
     node.time_until_active()
 }
 
 /// A backup whose holder has just sent its last advertisement. It has measured that no packets are
 /// lost.
-fn after_last_advertisement() -> Node {
-    let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+fn after_last_advertisement() -> TestNode {
+    let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
     node.run_for(INTERVAL * 30 + STEP);
     node.other = None;
     node
@@ -260,7 +260,7 @@ fn a_silent_holder_gets_11_probes_of_which_the_last_3_are_broadcasts_and_one_tha
 
 #[test]
 fn packet_loss_of_25_percent_needs_12_more_probes() {
-    let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+    let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
     for _ in 0..60 {
         node.sequence += 1;
         node.run_for(INTERVAL * 3);
@@ -272,11 +272,11 @@ fn packet_loss_of_25_percent_needs_12_more_probes() {
 
 #[test]
 fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp() {
-    let time = |mut node: Node, mac, by_ip| {
+    let time = |mut node: TestNode, mac, by_ip| {
         node.answered_by = Some((mac, by_ip));
         node.time_until_active().as_secs()
     };
-    let lifetime = Node::new(None).core.timing().longest_lease().as_secs();
+    let lifetime = TestNode::new(None).core.timing().longest_lease().as_secs();
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, false), lifetime);
     assert_eq!(time(after_last_advertisement(), LOWER_MAC, true), 10);
     assert_eq!(
@@ -285,7 +285,7 @@ fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp
         "a stranger is not the known holder"
     );
     assert_eq!(
-        time(Node::new(None), HIGHER_MAC, true),
+        time(TestNode::new(None), HIGHER_MAC, true),
         10,
         "without a known holder, a stranger counts"
     );
@@ -301,7 +301,7 @@ fn replies_delay_a_takeover_for_one_address_lifetime_and_for_ever_only_with_icmp
 #[test]
 fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_can_see_that_they_are_forged()
  {
-    let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+    let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
     node.core.vips[0].candidate.settings.is_all_active = true;
     node.run_for(INTERVAL * 30 + STEP);
     node.other = None;
@@ -341,7 +341,7 @@ fn probes_from_lower_mac_addresses_delay_a_node_for_one_address_lifetime() {
     let alone = time(&[]);
     assert_eq!(time(&[HIGHER_MAC]), alone);
     let forged: Vec<Mac> = (0..16).map(|last| Mac([0, 0, 0, 0, 0, last])).collect();
-    let lifetime = Node::new(None).core.timing().longest_lease();
+    let lifetime = TestNode::new(None).core.timing().longest_lease();
     for delayed in [time(&[HIGHER_MAC, LOWER_MAC]), time(&forged)] {
         assert!(
             (lifetime..lifetime + INTERVAL).contains(&delayed.saturating_sub(alone)),
@@ -358,7 +358,7 @@ fn probes_of_a_member_that_sends_messages_delay_nothing() {
 
 #[test]
 fn an_address_that_another_program_removes_comes_back_at_once() {
-    let mut node = Node::new(None);
+    let mut node = TestNode::new(None);
     node.time_until_active();
     for removal in 1..=3 {
         node.has_address = false;
@@ -381,7 +381,7 @@ fn an_address_that_another_program_removes_comes_back_at_once() {
 
 #[test]
 fn a_removed_address_stays_away_if_another_node_holds_the_vip_by_now() {
-    let mut node = Node::new(None);
+    let mut node = TestNode::new(None);
     node.time_until_active();
     node.has_address = false;
     node.core.record(
@@ -400,7 +400,7 @@ fn a_removed_address_stays_away_if_another_node_holds_the_vip_by_now() {
 
 #[test]
 fn a_late_copy_of_a_guard_s_resignation_does_not_hide_a_daemon_that_works_again() {
-    let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+    let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
     node.run_for(INTERVAL * 5);
     node.receive_guard_resignation();
     assert!(
@@ -443,8 +443,8 @@ fn a_holder_defends_its_address_against_a_silent_member_only_after_the_time_for_
 
 #[test]
 fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
-    let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
-    let state = |node: &Node| {
+    let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
+    let state = |node: &TestNode| {
         node.core
             .members()
             .get(OTHER)
@@ -475,14 +475,14 @@ fn a_silent_holder_counts_as_the_holder_only_until_it_is_replaced() {
 #[test]
 fn a_new_daemon_replaces_a_silent_holder_as_fast_as_the_old_one() {
     let time = |is_replaced: bool| {
-        let mut node = Node::new(Some(on_other_node(VipState::Active, 1)));
+        let mut node = TestNode::new(Some(on_other_node(VipState::Active, 1)));
         node.run_for(INTERVAL * 30);
         if is_replaced {
             let last = node.next_advertisement().expect("it advertises");
             node.handle(last.clone());
             let state = node.core.save(node.now);
             let state = serde_json::to_string(&state).and_then(|json| serde_json::from_str(&json));
-            node.core = Node::new(None).core;
+            node.core = TestNode::new(None).core;
             node.core.restore(
                 &state.expect("a saved state"),
                 vec![(last, node.now)],

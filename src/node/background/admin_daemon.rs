@@ -19,7 +19,7 @@ use chinthe_report::admin::{
     AdoptRequest, AdoptResult, Daemon, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
     ReloadScope, RequestCounts,
 };
-use chinthe_report::status::{Connection, ConnectionList, Service, Status, Summary};
+use chinthe_report::status::{Connection, ProxyConnections, Service, Status, Summary};
 use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
 use chinthe_wire::service_id;
 
@@ -83,7 +83,7 @@ impl Daemon for AdminDaemon {
             .render(format, &self.observer.status(&snapshot), &daemon)
     }
 
-    fn connections(&self, service: Option<String>) -> oneshot::Receiver<ConnectionList> {
+    fn connections(&self, service: Option<String>) -> oneshot::Receiver<ProxyConnections> {
         let (answer, result) = oneshot::channel();
         let Some((proxy, snapshot)) = self.observer.proxy.upgrade().zip(self.observer.snapshot())
         else {
@@ -196,10 +196,10 @@ fn connection_list(
     mut open: impl Iterator<Item = OpenConnection>,
     core: &Core,
     services: &[Service],
-) -> ConnectionList {
+) -> ProxyConnections {
     let connections = open
         .by_ref()
-        .take(ConnectionList::MAX)
+        .take(ProxyConnections::MAX)
         .map(|open| Connection {
             service: core
                 .service(open.service)
@@ -216,9 +216,9 @@ fn connection_list(
         });
     let mut connections: Vec<_> = connections.collect();
     connections.sort_by_key(|connection| std::cmp::Reverse(connection.age_ms));
-    let truncated = connections.len() == ConnectionList::MAX && open.next().is_some();
+    let truncated = connections.len() == ProxyConnections::MAX && open.next().is_some();
     let not_relayed = services.iter().filter(|service| !service.is_relayed);
-    ConnectionList {
+    ProxyConnections {
         connections,
         truncated,
         not_relayed: not_relayed.map(|service| service.connections_active).sum(),

@@ -25,7 +25,7 @@ use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
 use super::{operator_api, tls};
-use crate::status::{ConnectionList, Status};
+use crate::status::{ProxyConnections, Status};
 use chinthe_config::{ErrorReport, Failure};
 
 /// The timeout for one request with its complete reply. A healthy node needs milliseconds.
@@ -172,7 +172,7 @@ pub fn fetch_connections(
     target: &ServerAddress,
     token: Option<&str>,
     service: Option<&str>,
-) -> Result<(String, ConnectionList), ClientError> {
+) -> Result<(String, ProxyConnections), ClientError> {
     let query = service
         .map(|service| format!("?service={}", encode(service)))
         .unwrap_or_default();

@@ -9,7 +9,7 @@ use super::access::Token;
 use super::events::EventLog;
 use super::host_names::HostNames;
 use super::overrides::{OverrideList, OverrideRequest};
-use crate::status::{ConnectionList, Status, Summary};
+use crate::status::{ProxyConnections, Status, Summary};
 use crate::telemetry::MetricsFormat;
 use chinthe_config::ErrorReport;
 
@@ -34,7 +34,7 @@ pub trait Daemon {
     fn metrics(&self, format: MetricsFormat, requests: RequestCounts) -> String;
     /// The open TCP connections of the proxy: those of one service, or all. The result is dropped
     /// if there is no proxy.
-    fn connections(&self, _service: Option<String>) -> oneshot::Receiver<ConnectionList> {
+    fn connections(&self, _service: Option<String>) -> oneshot::Receiver<ProxyConnections> {
         oneshot::channel().1
     }
     /// The address of each node's admin server, by the node's name.

@@ -8,10 +8,10 @@ use super::text::{Table, bytes_text, duration_text};
 
 /// The document of `/api/v1/connections`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct ConnectionList {
+pub struct ProxyConnections {
     /// The connections, the oldest first.
     pub connections: Vec<Connection>,
-    /// Whether the list is incomplete, because the node has more than [`ConnectionList::MAX`]
+    /// Whether the list is incomplete, because the node has more than [`ProxyConnections::MAX`]
     /// connections.
     pub truncated: bool,
     /// The number of this node's UDP sessions and kernel-forwarded connections. They are not
@@ -43,7 +43,7 @@ pub struct Connection {
     pub bytes_out: u64,
 }
 
-impl ConnectionList {
+impl ProxyConnections {
     /// The most connections in a list. Their JSON has about 4 MB.
     pub const MAX: usize = 20_000;
 

@@ -32,7 +32,7 @@ pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::ServiceCounters;
 
 pub use self::backend::{Backend, Endpoint};
-pub use self::connections::{Connection, ConnectionList};
+pub use self::connections::{Connection, ProxyConnections};
 pub use self::problem_text::{ProblemText, copy_command, describe_silent_network, list};
 pub use self::problems::*;
 pub use self::verdict::{Outage, Serving};

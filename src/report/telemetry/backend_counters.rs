@@ -16,7 +16,7 @@ const KINDS: usize = FailureKind::VARIANTS.len();
 
 /// The counters of one backend. The lock is held only to change or to copy the numbers.
 #[derive(Debug)]
-pub struct BackendCounters {
+pub struct HealthCounters {
     service: String,
     backend: String,
     counts: Mutex<Counts>,
@@ -52,7 +52,7 @@ impl Counts {
     }
 }
 
-impl BackendCounters {
+impl HealthCounters {
     pub(super) fn new(service: &str, backend: &str) -> Self {
         let counts = Mutex::new(Counts {
             changed_at: Timestamp::now(),

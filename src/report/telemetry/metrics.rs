@@ -10,7 +10,7 @@ use prometheus::process_collector::ProcessCollector;
 use prometheus::{IntCounterVec, Opts};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::backend_counters::BackendCounters;
+use super::backend_counters::HealthCounters;
 use super::counters::Counters;
 use super::exemplars::Exemplars;
 use super::families::{Families, MetricsFormat, Value as _};
@@ -60,7 +60,7 @@ pub struct Metrics {
     pub(super) holds: IntCounterVec,
     process: Arc<ProcessCollector>,
     exemplars: Arc<Mutex<Exemplars>>,
-    backends: BTreeMap<BackendId, Arc<BackendCounters>>,
+    backends: BTreeMap<BackendId, Arc<HealthCounters>>,
     vips: Vec<String>,
     options: config::Metrics,
     config_digest: String,
@@ -110,7 +110,7 @@ impl Metrics {
         let mut backends = BTreeMap::new();
         for service in &config.services {
             for backend in &service.backends {
-                let new = || Arc::new(BackendCounters::new(&service.name, &backend.name));
+                let new = || Arc::new(HealthCounters::new(&service.name, &backend.name));
                 let counters = self.backends.get(&backend.id).cloned().unwrap_or_else(new);
                 counters.configure(backend);
                 backends.insert(backend.id, counters);
@@ -212,7 +212,7 @@ impl Metrics {
     }
 
     /// The counters of a configured backend.
-    pub fn backend(&self, id: BackendId) -> Option<&BackendCounters> {
+    pub fn backend(&self, id: BackendId) -> Option<&HealthCounters> {
         self.backends.get(&id).map(|counters| &**counters)
     }
 

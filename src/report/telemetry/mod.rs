@@ -37,7 +37,7 @@ mod status_metrics;
 pub mod syslog;
 pub mod trace_id;
 
-pub use backend_counters::BackendCounters;
+pub use backend_counters::HealthCounters;
 pub use event::{Event, VOCABULARY, milliseconds};
 pub use families::MetricsFormat;
 pub use metrics::{DaemonCounters, Metrics, VERSION};

@@ -14,7 +14,7 @@ use crate::model::{Incarnation, MemberId, Time, VipId, Voters};
 #[serde(default)]
 pub(super) struct Votes {
     promise: Option<Promise>,
-    request: Option<Request>,
+    request: Option<OwnRequest>,
     /// The latest vote of each member. A restarted member still has one vote.
     received: BTreeMap<MemberId, Vote>,
 }
@@ -39,7 +39,7 @@ struct Promise {
 /// count.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Request {
+struct OwnRequest {
     since: Time,
     intent: Intent,
     hold: (VipId, u32),
@@ -127,7 +127,7 @@ impl Votes {
             self.clear();
         } else {
             let since = self.request.map_or(now, |request| request.since);
-            self.request = Some(Request {
+            self.request = Some(OwnRequest {
                 since,
                 intent,
                 hold,
@@ -168,7 +168,7 @@ impl Votes {
         for vote in self.received.values_mut() {
             vote.other_lists.push(list.clone());
         }
-        self.request = self.request.map(|request| Request { since, ..request });
+        self.request = self.request.map(|request| OwnRequest { since, ..request });
     }
 
     pub(super) fn clear(&mut self) {

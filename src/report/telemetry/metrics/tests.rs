@@ -192,7 +192,7 @@ fn scrape(metrics: &Metrics, status: &Status) -> Scrape {
     Scrape::parse(&metrics.render(MetricsFormat::Text, status, &DaemonCounters::default()))
 }
 
-fn backend_of<'m>(metrics: &'m Metrics, name: &str) -> &'m BackendCounters {
+fn backend_of<'m>(metrics: &'m Metrics, name: &str) -> &'m HealthCounters {
     metrics
         .backend(backend_id("myweb", name))
         .expect("it is configured")
