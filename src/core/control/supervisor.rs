@@ -228,7 +228,7 @@ impl Supervisor {
     }
 
     /// Records that the guard has ended. The next one starts at once, unless this one was itself a
-    /// replacement that has just started. Then it starts after [`RESTART_INTERVAL`].
+    /// replacement that has just started. Then it starts after `RESTART_INTERVAL`.
     pub fn lose(&mut self, now: Time) {
         let at_once = self
             .restarted_at

@@ -84,8 +84,9 @@ impl<'a> Measured<'a> {
                 Reason::NoDefaultRoute,
                 vip.is_all_active && theirs.default_routes > own.default_routes,
             ),
-            // A failed check takes a node's share, and only its weight moves the VIP. But the holder of
-            // a routed VIP always announces the route, so it has to hand over to lose its share.
+            // A failed check takes a node's share, and only its weight moves the VIP. But the
+            // holder of a routed VIP always announces the route, so it has to hand over to lose its
+            // share.
             (
                 Reason::CheckFailed,
                 vip.is_routed && self.failed_checks > other.failed_checks,

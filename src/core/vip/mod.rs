@@ -411,10 +411,10 @@ impl VipInstance {
         }
     }
 
-    /// With `active = "all"`: resets the connections at the ports that only the holder serves. Those
-    /// of services and at `local_ports` continue, unless the new holder's packets turn out not to
-    /// arrive here within `drain_timeout`. A router spreads the clients of all ports, so with a route
-    /// nothing is reset.
+    /// With `active = "all"`: resets the connections at the ports that only the holder serves.
+    /// Those of services and at `local_ports` continue, unless the new holder's packets turn out
+    /// not to arrive here within `drain_timeout`. A router spreads the clients of all ports, so
+    /// with a route nothing is reset.
     fn reset_as_former_holder(&mut self, now: Time) {
         let vip = &self.candidate.settings;
         let is_cut_off = !self.membership.works();

@@ -111,7 +111,7 @@ fn a_subscriber_stays_connected_as_long_as_it_reads() {
         idle_timeout: Duration::from_millis(60),
         ..Limits::default()
     };
-    let server = Server::with_limits("patient", limits);
+    let server = Server::with_limits("reading", limits);
     let (_, mut reader) = subscribe(&server, "");
     // Reading 20 keepalive comments takes several times the idle timeout.
     let lines = reader
