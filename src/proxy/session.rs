@@ -19,7 +19,7 @@ use super::service_table::ServiceIndex;
 use super::sources::SourcePermit;
 use super::worker_context::WorkerContext;
 use super::{
-    Bytes, CloseReason, ConnectFailure, ConnectionRecord, Rejection, Served, Target, datagram,
+    Bytes, CloseReason, ConnectFailure, ConnectionRecord, PoolTarget, Rejection, Served, datagram,
 };
 use chinthe_core::Time;
 
@@ -66,7 +66,7 @@ pub(super) struct Session {
 /// The backend's side of a session.
 #[derive(Debug)]
 struct BackendSide {
-    target: Target,
+    target: PoolTarget,
     socket: UdpSocket,
     counters: Arc<WorkerBackendCounters>,
     permit: BackendPermit,

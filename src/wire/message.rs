@@ -16,8 +16,8 @@ use strum::VariantArray;
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Advertisement, Cause, Holder, Mac, MemberId, Message, Objection, PathFailure, Reason, Verdict,
-    VipAdvertisement, VipId, VipState,
+    Advertisement, Cause, HandOverRefusal, Holder, Mac, MemberId, Message, PathFailure, Reason,
+    Verdict, VipAdvertisement, VipId, VipState,
 };
 
 const VERSION: u8 = 6;
@@ -93,10 +93,10 @@ struct Entry {
     path: Verdict,
     path_failure: Option<PathFailure>,
     /// The number of a [`Cause`].
-    obstacle: Option<u8>,
-    /// The number of a [`Reason`], as in `objection`.
-    restraint: Option<u8>,
-    objection: Option<(MemberId, u8, u16)>,
+    ineligibility: Option<u8>,
+    /// The number of a [`Reason`], as in `hand_over_refusal`.
+    no_preempt_reason: Option<u8>,
+    hand_over_refusal: Option<(MemberId, u8, u16)>,
     draining_connections: Option<u32>,
 }
 
@@ -139,13 +139,13 @@ impl Entry {
             draining_connections: vip.draining_connections,
             path: vip.path,
             path_failure: vip.path_failure,
-            obstacle: vip.obstacle.map(|cause| cause as u8),
-            restraint: vip.restraint.map(|reason| reason as u8),
-            objection: vip.objection.map(|objection| {
+            ineligibility: vip.ineligibility.map(|cause| cause as u8),
+            no_preempt_reason: vip.no_preempt_reason.map(|reason| reason as u8),
+            hand_over_refusal: vip.hand_over_refusal.map(|hand_over_refusal| {
                 (
-                    objection.candidate,
-                    objection.reason as u8,
-                    objection.seconds,
+                    hand_over_refusal.candidate,
+                    hand_over_refusal.reason as u8,
+                    hand_over_refusal.seconds,
                 )
             }),
         }
@@ -195,15 +195,15 @@ impl Entry {
             reaches_gateway: has_gateway.then_some(gateway_answers),
             path: self.path,
             path_failure: self.path_failure,
-            obstacle: self.obstacle.map(cause),
-            restraint: self.restraint.map(reason),
-            objection: self
-                .objection
-                .map(|(candidate, number, seconds)| Objection {
+            ineligibility: self.ineligibility.map(cause),
+            no_preempt_reason: self.no_preempt_reason.map(reason),
+            hand_over_refusal: self.hand_over_refusal.map(|(candidate, number, seconds)| {
+                HandOverRefusal {
                     candidate,
                     reason: reason(number),
                     seconds,
-                }),
+                }
+            }),
             claims,
             in_ring,
             serves,
@@ -260,7 +260,7 @@ mod tests {
                 vip: VipId(42),
                 state: VipState::Active,
                 effective_priority: 103,
-                restraint: Some(Reason::PreemptDelay),
+                no_preempt_reason: Some(Reason::PreemptDelay),
                 position: 513,
                 term: 4,
                 mac: Mac([2, 0, 0, 0, 0, 1]),
@@ -284,8 +284,8 @@ mod tests {
                 failed_checks: 0,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
-                obstacle: Some(Cause::LinkDown),
-                objection: Some(Objection {
+                ineligibility: Some(Cause::LinkDown),
+                hand_over_refusal: Some(HandOverRefusal {
                     candidate: MemberId(9),
                     reason: Reason::FailbackDelayed,
                     seconds: 30,
@@ -330,7 +330,7 @@ mod tests {
                 vips: vec![VipAdvertisement {
                     reported_holder: None,
                     position: 0,
-                    restraint: None,
+                    no_preempt_reason: None,
                     backends_reached_ago: None,
                     neighbour: None,
                     in_ring: false,
@@ -338,8 +338,8 @@ mod tests {
                     serves: false,
                     path: Verdict::Unknown,
                     path_failure: None,
-                    obstacle: None,
-                    objection: None,
+                    ineligibility: None,
+                    hand_over_refusal: None,
                     ..advertisement().vips[0]
                 }],
                 ..advertisement()

@@ -41,11 +41,12 @@ use crate::policy::{self, Contribution, group, placement};
 use crate::services::{Backend, CheckResult, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
-/// The state of one node.
+/// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
+/// and carries out the outputs.
 #[derive(Debug, Clone)]
 pub struct Core {
     node: NodeState,
-    /// In the configuration's order.
+    /// The VIPs, in the configuration's order.
     pub(crate) vips: Vec<VipInstance>,
     vip_positions: BTreeMap<VipId, usize>,
     /// The highest term of the VIPs that reloads have removed. The terms of a new VIP begin there
@@ -55,11 +56,12 @@ pub struct Core {
     apply_overrides_at: Option<Time>,
     advertiser: Advertiser,
     outbox: Outbox,
-    /// The members that get an advertisement of their own after the next decision.
+    /// The members that get a unicast advertisement after the next decision, for example as the
+    /// reply to a query.
     awaiting_reply: BTreeSet<MemberId>,
     /// Something was recorded since the last decision.
     has_news: bool,
-    /// The addresses of a VIP have changed since the supervisor last looked.
+    /// A VIP was removed or its addresses have changed, so the supervisor has to start a new guard.
     needs_new_guard: bool,
     decided_at: Time,
     agenda: Agenda,
@@ -96,8 +98,8 @@ impl Core {
         }
     }
 
-    /// Applies new settings. The node and its kind of quorum have to be the same, and other voters
-    /// have to pass [`check_change`](crate::KnownLists::check_change).
+    /// Applies new settings. The node's identity and `cluster.quorum` have to be the same, and a
+    /// changed list of voters has to pass [`check_change`](crate::KnownLists::check_change).
     ///
     /// VIPs keep their state, term and hold. The driver removes the addresses of VIPs that are
     /// gone. Services, backends and checks keep their state by id. New priorities, weights and
@@ -122,7 +124,7 @@ impl Core {
             self.needs_new_guard = true;
         }
         self.retire_votes();
-        // There may be overrides for names that are new in this configuration.
+        // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
         self.effects.publish_change();
@@ -130,8 +132,8 @@ impl Core {
         self.has_news = true;
     }
 
-    /// Keeps the votes for the addresses that have left their VIPs, until a new guard has removed
-    /// them (R23).
+    /// Keeps the votes for the addresses that a reload has taken from their VIPs, until a new guard
+    /// has removed them (R23 of `PROTOCOL.md`).
     fn retire_votes(&mut self) {
         let of_vips = self.vips.iter().flat_map(|vip| {
             let addresses = vip.settings().addresses.iter();
@@ -142,7 +144,8 @@ impl Core {
         }
     }
 
-    /// Records an input, and decides. For a caller that has nothing else to read.
+    /// Records one input and decides at once. This is for callers that have no other input waiting,
+    /// such as tests.
     pub fn handle(&mut self, input: Input, now: Time) {
         self.record(input, now);
         self.decide(now);
@@ -260,6 +263,7 @@ impl Core {
                 node.guard_runs = runs;
                 effects.advertise_now = true;
                 // A new guard has to renew the address lifetimes of the draining VIPs at once.
+                // Repeating the order to drain makes it do so.
                 for vip in self.vips.iter().filter(|vip| runs && vip.is_draining()) {
                     effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
                 }
@@ -346,7 +350,8 @@ impl Core {
             Input::Synced => node.readiness.set_synced(),
             Input::Shutdown => {
                 node.record_stop_request(now);
-                // A witness or a drained node has no transition that would announce its leaving.
+                // Advertise at once that this node is leaving. A witness or a drained node has no
+                // transition that would cause that advertisement.
                 effects.advertise_now = true;
             }
         }
@@ -356,7 +361,8 @@ impl Core {
         let Some(index) = self.vip_index(vip) else {
             return;
         };
-        // A renewal only moves a deadline into the future, so the VIP continues to rest.
+        // The confirmation of a renewal only moves a deadline into the future, so it doesn't wake
+        // the VIP for a decision.
         if !self.vips[index].election.extend_hold(until) {
             self.in_election(vip, now, |election, situation| {
                 election.hold_confirmed(until, situation);
@@ -369,7 +375,7 @@ impl Core {
             return;
         };
         let any_link =
-            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().obstacle().is_none());
+            |vips: &[VipInstance]| vips.iter().any(|vip| vip.link().ineligibility().is_none());
         let had_link = any_link(&self.vips);
         let before = self.vips[index].link();
         self.vips[index].candidate.link = Some(state);
@@ -380,16 +386,18 @@ impl Core {
         }
         let services = &mut self.node.services;
         if had_link && any_link(&self.vips) {
-            // During a round the node isn't ready anyway: it has just started, or all its links
-            // have returned together.
-            if before.obstacle().is_some() && services.is_round_complete() {
+            // This link has just returned, and the node may not reach its backends yet. That needs
+            // no note during a round of health checks, because the node isn't ready then anyway: it
+            // has just started, or all its links have returned together.
+            if before.ineligibility().is_some() && services.is_round_complete() {
                 self.vips[index].candidate.reach.suspect_loss(now);
             }
-            // The VIPs on other interfaces stay. Backends that this node no longer reaches are soon
-            // known.
+            // The node stays ready, so that the VIPs on other interfaces don't move. Check the
+            // backends at once, to find those that it no longer reaches.
             services.request_checks();
         } else {
-            // The earlier results say nothing about the backends that this node reaches now.
+            // All links are down, or the first one has returned. The earlier health checks say
+            // nothing about now, so the node isn't ready until all backends are checked again.
             services.start_round(&mut self.effects);
         }
     }
@@ -468,8 +476,8 @@ impl Core {
         }
     }
 
-    /// Decides the VIPs at these positions, and those that depend on them: the rest of their
-    /// groups, and a spread VIP that has to move.
+    /// Decides the VIPs at the positions `due`, and those that depend on them: the rest of their
+    /// groups, and a VIP with `placement = "spread"` that has to move.
     fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
         let context = self.node.context(now);
         let leaders: BTreeSet<VipId> = due
@@ -614,7 +622,8 @@ impl Core {
         }
         let new_hold_end = vip.hold_until().filter(|_| !was_holding);
         for output in vip.outputs.drain(..) {
-            // One reply has the state of all VIPs.
+            // Send a member only one query, even if several VIPs ask for it: one reply has the
+            // state of all VIPs.
             let is_query = matches!(
                 output,
                 Output::Send {
@@ -631,8 +640,9 @@ impl Core {
             self.outbox.broadcast(resignation, &self.node.members);
         }
         if let Some(end) = new_hold_end.filter(|end| now < *end) {
-            // The guard has opened the fence of this VIP for the length of its hold. One that has
-            // already ended affects no other VIP.
+            // A hold has begun, and the guard has opened its fence until `end`. Track the earliest
+            // time at which the fence of any held VIP closes. A hold that has already expired is
+            // left out, so that it doesn't end the other VIPs' holds.
             let holds_others = self
                 .vips
                 .iter()
@@ -686,7 +696,8 @@ impl Core {
         self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
-    /// Whether the driver sends a beacon with the advertisement that it sends now.
+    /// Whether the driver also sends the current advertisement as a beacon, by multicast, which
+    /// keeps the fence open. Call this right before sending.
     pub fn take_beacon(&mut self, now: Time) -> bool {
         self.advertiser.take_beacon(&mut self.node, &self.vips, now)
     }
@@ -697,11 +708,11 @@ impl Core {
     }
 
     /// Why this node is no candidate for a VIP; `None` if it is one.
-    pub fn obstacle_to(&self, vip: VipId) -> Option<Cause> {
-        self.vip(vip)?.candidate.obstacle
+    pub fn ineligibility(&self, vip: VipId) -> Option<Cause> {
+        self.vip(vip)?.candidate.ineligibility
     }
 
-    /// Whether this node can have only some of a VIP's addresses.
+    /// Whether this node's interface can have only the IPv4 or only the IPv6 addresses of a VIP.
     pub fn is_partial(&self, vip: VipId) -> bool {
         self.vip(vip)
             .is_some_and(|vip| vip.link() == LinkState::Partial)
@@ -729,9 +740,9 @@ impl Core {
         &self.node.paths
     }
 
-    /// Why a node holds a VIP or doesn't, if it is eligible. With the rest of a delay of the
-    /// failback, or zero. `None` if the node doesn't advertise the VIP. For a group, its leader
-    /// counts.
+    /// Why an eligible node holds a VIP or doesn't, with the remaining time of a delayed failback,
+    /// or zero. `None` if the node doesn't advertise the VIP. For a VIP in a group, this is the
+    /// reason for the group's leader.
     pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
         let vip = self.vip(vip)?.settings().leader.unwrap_or(vip);
         let advertised = |id| match self.members().advertised(id, vip) {
@@ -761,7 +772,7 @@ impl Core {
         self.vips.iter().any(|vip| {
             vip.candidate.path.fails_since.is_some()
                 || vip.path_failure() == Some(PathFailure::Unresolved)
-                || vip.shortfall() == Some(Reason::PortClosed)
+                || vip.lasting_disadvantage() == Some(Reason::PortClosed)
         })
     }
 
@@ -791,8 +802,8 @@ impl Core {
         &self.node.members
     }
 
-    /// The addresses of the nodes with which this one exchanges connections. A node that leaves
-    /// still sends its last ones.
+    /// The addresses of the nodes with which this one exchanges replicas of forwarded connections.
+    /// A node that has just left is included, because it still sends its last ones.
     pub fn replication_peers(&self, now: Time) -> BTreeSet<IpAddr> {
         let is_running = |member: &&Member| match member.state(now) {
             MemberState::Alive | MemberState::Suspect => true,
@@ -807,7 +818,7 @@ impl Core {
             .collect()
     }
 
-    /// The votes, if a majority has to agree.
+    /// The state of the majority vote; `None` with `quorum = "none"`.
     pub fn quorum(&self) -> Option<&Quorum> {
         self.node.quorum.as_ref()
     }
@@ -817,8 +828,8 @@ impl Core {
         &self.vips
     }
 
-    /// The VIPs for a new guard. The addresses that a reload has added to a configured VIP become
-    /// a VIP of their own, at the end of the list.
+    /// Adapts the configured VIPs for a new guard. Addresses that a reload has added to a VIP, and
+    /// that are still acquired separately, become a VIP of their own at the end of the list.
     pub fn guard_vips(&self, mut vips: Vec<GuardVip>) -> Vec<GuardVip> {
         let mut additions = Vec::new();
         for vip in &mut vips {
@@ -844,12 +855,12 @@ impl Core {
         vips
     }
 
-    /// A VIP.
+    /// The VIP with this id.
     pub fn vip(&self, id: VipId) -> Option<&VipInstance> {
         self.vips.get(self.vip_index(id)?)
     }
 
-    /// The checks.
+    /// The state of each `[[check]]` on this node.
     pub fn checks(&self) -> &BTreeMap<CheckId, Health> {
         &self.node.services.checks
     }
@@ -879,7 +890,7 @@ impl Core {
         Some(service.pool(settings))
     }
 
-    /// A service.
+    /// The service with this id.
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
         self.node.services.get(id)
     }
@@ -894,14 +905,15 @@ impl Core {
         &self.node.overrides
     }
 
-    /// Changes whenever the plan of the path checks or the values in gossip can have changed. Only
-    /// changes that come with time alone are left out, for example that a silent member counts as
-    /// dead.
+    /// A counter that increases whenever the plan of the path checks or the values in gossip may
+    /// have changed. It misses only changes that come with time alone, such as a silent member that
+    /// counts as dead.
     pub fn revision(&self) -> u64 {
         self.effects.revision + self.members().revision()
     }
 
-    /// The number of decisions about VIPs so far. No VIP gets another holder without one.
+    /// The number of decisions about VIPs so far. While it stays the same, no VIP has got another
+    /// holder.
     pub fn vip_decisions(&self) -> u64 {
         self.agenda.decisions
     }

@@ -95,14 +95,14 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
 }
 
 /// A node without peers, whose guard does at once what it is asked to do.
-struct Node {
+struct TestNode {
     core: Core,
     now: Time,
     /// The outputs since the last reload.
     outputs: Vec<Output>,
 }
 
-impl Node {
+impl TestNode {
     /// A node that holds its VIP. Its backends are up, and its checks succeed.
     fn holding(settings: Settings) -> Self {
         let backends = settings.services[0].backends.clone();
@@ -148,7 +148,8 @@ impl Node {
         self.carry_out_outputs();
     }
 
-    /// As in the daemon, one decision follows all answers that arrive together.
+    /// Answers the core's orders as an ideal guard would. As in the daemon, one decision follows
+    /// all answers that arrive together.
     fn carry_out_outputs(&mut self) {
         let outputs: Vec<Output> = std::iter::from_fn(|| self.core.poll_output()).collect();
         let answers: Vec<Input> = outputs.iter().filter_map(ideal_answer).collect();
@@ -207,7 +208,7 @@ impl Node {
 #[test]
 fn a_reload_of_the_same_settings_changes_nothing() {
     let same = || settings(101, &["web1", "web2"], &["disk"]);
-    let mut node = Node::holding(same());
+    let mut node = TestNode::holding(same());
     let term = node.core.vips()[0].term();
     let priority = node.priority();
     for _ in 0..3 {
@@ -224,7 +225,7 @@ fn a_reload_of_the_same_settings_changes_nothing() {
 
 #[test]
 fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     node.reload(settings(90, &["web1"], &[]));
     assert_eq!(node.priority(), 92);
     node.run_for(Duration::from_secs(1));
@@ -234,7 +235,7 @@ fn a_new_priority_applies_at_once_and_the_holder_keeps_the_vip() {
 #[test]
 fn a_vip_whose_addresses_are_all_replaced_is_released_and_acquired_with_probes() {
     let mut settings = settings(101, &["web1"], &[]);
-    let mut node = Node::holding(settings.clone());
+    let mut node = TestNode::holding(settings.clone());
     settings.vips[0].addresses = vec![address(101).ip()];
     node.reload(settings);
     node.run_for(Duration::from_secs(1));
@@ -251,7 +252,7 @@ fn a_vip_whose_addresses_are_all_replaced_is_released_and_acquired_with_probes()
 
 #[test]
 fn backends_keep_their_health_and_new_ones_are_unknown() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     (0..3).for_each(|_| node.check_backend("web1", false));
     node.reload(settings(101, &["web3", "web2", "web1"], &[]));
     assert_eq!(
@@ -268,7 +269,7 @@ fn backends_keep_their_health_and_new_ones_are_unknown() {
 
 #[test]
 fn the_health_of_a_backend_with_a_new_address_is_unknown() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let mut moved = settings(101, &["web1", "web2"], &[]);
     moved.services[0].backends[1].address = BackendAddress::Fixed(address(2));
     node.reload(moved);
@@ -277,7 +278,7 @@ fn the_health_of_a_backend_with_a_new_address_is_unknown() {
 
 #[test]
 fn a_service_with_only_new_backends_stays_healthy_until_they_have_been_checked() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     node.reload(settings(101, &["web2", "web3"], &[]));
     assert_eq!(node.priority(), 103);
     node.check_backend("web2", false);
@@ -288,7 +289,7 @@ fn a_service_with_only_new_backends_stays_healthy_until_they_have_been_checked()
 
 #[test]
 fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     let mut with_mail = settings(101, &["web1"], &[]);
     let mail = backend_settings("mail1");
     with_mail.services.insert(
@@ -329,7 +330,7 @@ fn an_incomplete_round_waits_for_new_backends_too() {
 
 #[test]
 fn checks_keep_their_verdicts() {
-    let mut node = Node::holding(settings(101, &["web1"], &["disk", "link"]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &["disk", "link"]));
     node.handle(Input::CommandChecked {
         check: check("link"),
         failure: Some(crate::CommandFailure::Number(1)),
@@ -345,7 +346,7 @@ fn checks_keep_their_verdicts() {
 
 #[test]
 fn a_new_check_releases_no_vip_before_its_first_result() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     for _ in 0..2 {
         let mut tracked = settings(101, &["web1"], &["disk"]);
         tracked.vips[0].track[1].1.weight = 0;
@@ -369,7 +370,7 @@ fn the_link_of_another_vip_does_not_matter() {
         ..two.vips[0].clone()
     };
     two.vips.push(other);
-    let mut node = Node::holding(two);
+    let mut node = TestNode::holding(two);
     for state in [LinkState::Up, LinkState::Down, LinkState::Up] {
         node.handle(Input::Link {
             vip: VipId(2),
@@ -382,7 +383,7 @@ fn the_link_of_another_vip_does_not_matter() {
 
 #[test]
 fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let set = |state, milliseconds| Input::Override {
         target: OverrideTarget::Backend {
             service: "web".into(),
@@ -414,7 +415,7 @@ fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
 
 #[test]
 fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
-    let mut node = Node::holding(settings(101, &["web1", "web2"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let drain = |backend: &str, milliseconds| Input::Override {
         target: OverrideTarget::Backend {
             service: "web".into(),
@@ -441,7 +442,8 @@ fn operator_overrides_still_apply_after_a_reload_also_to_new_names() {
     assert_eq!(states, [AdminState::Drain; 2]);
 }
 
-/// The settings of the node that has written the files in `saved/`. It is its own majority.
+/// The settings of the node that has written the files in `saved/`. It is the only voter, and so
+/// has a majority alone.
 fn saved_settings() -> Settings {
     Settings {
         voters: Some(Voters::from_iter([MemberId(1)])),
@@ -450,8 +452,8 @@ fn saved_settings() -> Settings {
 }
 
 /// A holder with a failed backend and a failed check.
-fn old_daemon() -> Node {
-    let mut old = Node::holding(saved_settings());
+fn old_daemon() -> TestNode {
+    let mut old = TestNode::holding(saved_settings());
     (0..3).for_each(|_| old.check_backend("web2", false));
     old.handle(Input::FileChecked {
         check: check("disk"),
@@ -460,8 +462,8 @@ fn old_daemon() -> Node {
     old
 }
 
-fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
-    // The new daemon has waited for the state.
+fn new_daemon(json: &str, settings: Settings, now: Time) -> TestNode {
+    // The new daemon has started a second before it gets the old one's state.
     let mut core = Core::new(settings, now - Duration::from_secs(1));
     core.restore(
         &serde_json::from_str(json).expect("a saved state"),
@@ -472,7 +474,7 @@ fn new_daemon(json: &str, settings: Settings, now: Time) -> Node {
         core.vips()[0].candidacy().effective_priority > 1,
         "its first advertisement has its priority"
     );
-    let mut node = Node {
+    let mut node = TestNode {
         core,
         now,
         outputs: Vec::new(),
@@ -555,8 +557,9 @@ fn a_saved_state_can_lack_fields_and_have_unknown_ones() {
     assert_eq!(core.services()[0].backends().len(), 2);
 }
 
-/// How many instructions `work` needs in [`counted`] with each of the two sizes. For that the test
-/// with this name runs itself under valgrind. Returns `None` in that run, and without valgrind.
+/// Counts the instructions that `work` executes inside [`counted`], for each of the two sizes. For
+/// that, the test named `test` runs itself again under valgrind. Returns `None` in that inner run,
+/// and if valgrind is missing.
 #[allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -601,9 +604,9 @@ fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option
     Some([few, many])
 }
 
-/// Each input has a round of its own.
+/// Handles each input in a round of its own. Valgrind counts the instructions of this function.
 #[inline(never)]
-fn counted(node: &mut Node, inputs: Vec<Input>) {
+fn counted(node: &mut TestNode, inputs: Vec<Input>) {
     for input in inputs {
         node.handle(input);
         std::hint::black_box(node.core.next_deadline(node.now));
@@ -617,7 +620,8 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let backend = backend(names[names.len() - 1]);
         let address = Some(address(1));
-        // A failure, the change of the verdict, the return, and results that change nothing.
+        // The results cover a single failure, a change of the verdict to down and back, and
+        // repetitions that change nothing.
         let results = [false, false, false, false, true, true, true, true];
         let inputs = results.map(|success| Input::HealthChecked {
             backend,
@@ -625,29 +629,30 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
             failure: (!success).then_some(crate::CheckFailure::Refused),
         });
         counted(
-            &mut Node::holding(settings(100, &names, &[])),
+            &mut TestNode::holding(settings(100, &names, &[])),
             inputs.into(),
         );
     };
     let Some([few, many]) = count_instructions("for_a_health_result", [10, 2000], work) else {
         return;
     };
-    // A single pass over the backends for each result would add more than 100,000.
+    // The limit is tight enough: a single pass over the backends for each result would add more
+    // than 100,000 instructions.
     assert!(
         many < few + 30_000,
         "{few} instructions with 10 backends, {many} with 2,000"
     );
 }
 
-/// The holder of this many VIPs.
-fn holder_of(vips: u32) -> Node {
+/// A node that holds this many VIPs.
+fn holder_of(vips: u32) -> TestNode {
     let mut settings = settings(100, &["web1"], &[]);
     let first = settings.vips[0].clone();
     settings.vips.extend((2..=vips).map(|id| VipSettings {
         id: VipId(u64::from(id)),
         ..first.clone()
     }));
-    let mut node = Node::holding(Settings {
+    let mut node = TestNode::holding(Settings {
         hang_timeout: Duration::from_secs(2),
         ..settings
     });
@@ -684,7 +689,7 @@ fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
 
 /// An advertisement of a backup for all VIPs of `node`. It has priority 60 for the first `raised`
 /// of them, and 50 for the rest.
-fn advertisement_of_backup(node: &Node, raised: usize) -> Input {
+fn advertisement_of_backup(node: &TestNode, raised: usize) -> Input {
     let entry = |(index, vip): (usize, &VipInstance)| VipAdvertisement {
         vip: vip.id(),
         state: VipState::Backup,
@@ -719,19 +724,21 @@ fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are
         node.run_for(Duration::from_millis(100));
         node.core.vip_decisions() - before
     };
-    // The new member concerns all VIPs. After that, each one is decided once a second.
+    // The first advertisement of a new member makes the core decide all VIPs. After that, each one
+    // is decided once a second.
     assert!(interval(0) >= 250);
     (0..50).for_each(|_| _ = interval(0));
     let at_rest: Vec<u64> = (0..30).map(|_| interval(0)).collect();
     assert_eq!(at_rest.iter().sum::<u64>(), 3 * 250, "{at_rest:?}");
     assert!((0..10).any(|_| interval(0) == 250));
-    // The advertisement and the next tick.
+    // Three changed VIPs are decided twice, for the advertisement and at the next tick. After that
+    // they rest again.
     assert_eq!([interval(3), interval(3)], [2 * 3, 0]);
 }
 
 #[test]
 fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
-    let mut node = Node::holding(settings(101, &["web1"], &[]));
+    let mut node = TestNode::holding(settings(101, &["web1"], &[]));
     node.handle(Input::Link {
         vip: VIP,
         state: LinkState::Down,
@@ -747,7 +754,7 @@ fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
 #[test]
 fn a_vip_that_is_removed_and_added_again_uses_no_term_twice() {
     let with_vip = settings(100, &["a"], &[]);
-    let mut node = Node::holding(with_vip.clone());
+    let mut node = TestNode::holding(with_vip.clone());
     let last_term = node.core.vips()[0].term();
     node.reload(Settings {
         vips: Vec::new(),

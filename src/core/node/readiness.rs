@@ -24,35 +24,39 @@ use crate::model::{Cause, Time};
 /// How long a node waits for peers that it has not seen, unless three advertisement intervals are
 /// longer.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// A start of the whole cluster counts as one for at most this time.
+/// When a whole cluster starts, a node waits for better nodes that are still starting. That phase
+/// lasts for this time at most.
 const LONGEST_START: Duration = Duration::from_secs(10);
-/// Peers and backends that are lost within this time have a common cause. Health checks need some
-/// time to fail.
+/// If a node loses all peers and all backends within this time, it assumes a common cause: its own
+/// network. The time is long because health checks need some time to fail.
 const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 
 /// The readiness of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Readiness {
-    /// The number of configured peers. A settled membership stays settled when it changes.
+    /// The number of configured peers. A reload that changes it doesn't make the node wait for
+    /// peers again.
     #[serde(skip)]
     expected_peers: usize,
     /// The start of the cluster is over when no node has appeared or become ready for this time.
     #[serde(skip)]
     start_pause: Duration,
-    /// The membership settles at this time at the latest.
+    /// When the node stops waiting for peers that it has not seen.
     settles_at: Time,
     settled: bool,
-    /// Other nodes start together with this one until then. Each node that appears or becomes ready
-    /// extends the time up to the limit.
+    /// Until when the cluster counts as starting. Each node that appears or becomes ready extends
+    /// this time, up to `start_limit`.
     start_ends_at: Time,
     start_limit: Time,
-    /// How often that has happened.
+    /// The highest sum so far of the nodes that were seen and the nodes that were ready. When it
+    /// grows, `start_ends_at` is extended.
     start_progress: usize,
-    /// The wait for the cluster's state ends at this time at the latest.
+    /// When the node stops waiting for the peers' gossip state.
     sync_ends_at: Time,
     synced: bool,
-    /// All waits of the start are over. Later transfers don't count.
+    /// All waits of the node's start are over. A later bulk sync of forwarded connections doesn't
+    /// make the node unready again.
     has_started: bool,
     ready: bool,
     isolated: bool,
@@ -62,14 +66,14 @@ pub(crate) struct Readiness {
     had_backends: bool,
 }
 
-/// The state from which readiness follows.
+/// The facts from which a node's readiness follows.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Facts {
+pub(crate) struct ReadinessFacts {
     /// All services accept connections.
     pub(crate) listening: bool,
-    /// Every backend has been checked since the round started.
+    /// Every backend has been checked since the round of health checks started.
     pub(crate) round_complete: bool,
-    /// The connections of a holder have not arrived yet.
+    /// The kernel-forwarded connections of a holder have not all arrived yet.
     pub(crate) is_receiving: bool,
     /// The number of peers that have been seen.
     pub(crate) peers_seen: usize,
@@ -119,16 +123,16 @@ impl Readiness {
             .max((now + self.start_pause).min(self.start_limit));
     }
 
-    /// Records that the cluster's state has arrived.
+    /// Records that the peers' gossip state has arrived.
     pub(crate) fn set_synced(&mut self) {
         self.synced = true;
     }
 
     /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
     /// round of health checks.
-    pub(crate) fn update(&mut self, facts: &Facts, now: Time) -> bool {
-        // Without configured peers, any peer settles the membership, unless all that have been seen
-        // are already gone.
+    pub(crate) fn update(&mut self, facts: &ReadinessFacts, now: Time) -> bool {
+        // The node stops waiting for peers when it has seen all configured ones. If none is
+        // configured, any peer is enough, unless all that it has seen are already gone.
         let all_seen = facts.peers_seen >= self.expected_peers.max(1);
         let only_gone = self.expected_peers == 0 && facts.peers_gone;
         self.settled |= now >= self.settles_at || (all_seen && !only_gone);
@@ -155,8 +159,8 @@ impl Readiness {
         };
 
         if was_isolated && !self.isolated {
-            // The other nodes may have been isolated, too. As at a start, the best one should
-            // become the holder.
+            // The other nodes may have been isolated, too. So treat the return like a start of the
+            // cluster, in which nodes wait for better ones.
             self.start_ends_at = now + self.start_pause;
         }
 
@@ -166,7 +170,7 @@ impl Readiness {
     }
 
     /// Why this node may not hold VIPs; `None` if it may.
-    pub(crate) fn obstacle(&self) -> Option<Cause> {
+    pub(crate) fn ineligibility(&self) -> Option<Cause> {
         if self.isolated {
             Some(Cause::Isolated)
         } else if self.ready {
@@ -181,12 +185,13 @@ impl Readiness {
         now < self.start_ends_at
     }
 
-    /// Whether this node has just started, or will count as such when its network returns.
+    /// Whether this node has just started, or is isolated: the return of its network counts as a
+    /// start.
     pub(crate) fn is_starting(&self, now: Time) -> bool {
         self.has_just_started(now) || self.isolated
     }
 
-    /// Whether all peers are lost, and that happened at about this time.
+    /// Whether this node has lost all peers, and did so within [`ISOLATION_WINDOW`] of `time`.
     pub(crate) fn has_lost_peers_around(&self, time: Time) -> bool {
         self.peers_lost_at
             .is_some_and(|lost_at| have_common_cause(lost_at, time))
@@ -204,7 +209,7 @@ fn have_common_cause(loss: Time, other_loss: Time) -> bool {
     loss.since(other_loss).max(other_loss.since(loss)) <= ISOLATION_WINDOW
 }
 
-/// Keeps the time of the loss while it lasts.
+/// Sets `lost_at` when a loss begins, keeps it while the loss lasts, and clears it afterwards.
 fn update_lost_at(lost_at: &mut Option<Time>, is_lost: bool, now: Time) {
     *lost_at = is_lost.then(|| lost_at.unwrap_or(now));
 }
@@ -218,8 +223,8 @@ mod tests {
         hang_timeout: Duration::from_secs(2),
     };
 
-    /// A node in full order, with one peer.
-    const HEALTHY: Facts = Facts {
+    /// The facts of a healthy node with one peer.
+    const HEALTHY: ReadinessFacts = ReadinessFacts {
         listening: true,
         round_complete: true,
         is_receiving: false,
@@ -242,40 +247,44 @@ mod tests {
     #[test]
     fn a_node_is_ready_once_it_listens_and_has_checked_its_backends_and_seen_its_peers() {
         for facts in [
-            Facts {
+            ReadinessFacts {
                 listening: false,
                 ..HEALTHY
             },
-            Facts {
+            ReadinessFacts {
                 round_complete: false,
                 ..HEALTHY
             },
-            Facts {
+            ReadinessFacts {
                 peers_seen: 0,
                 ..HEALTHY
             },
         ] {
             let mut readiness = node(1, Duration::ZERO);
             readiness.update(&facts, at(10));
-            assert_eq!(readiness.obstacle(), Some(Cause::Ineligible), "{facts:?}");
+            assert_eq!(
+                readiness.ineligibility(),
+                Some(Cause::Ineligible),
+                "{facts:?}"
+            );
             readiness.update(&HEALTHY, at(20));
-            assert_eq!(readiness.obstacle(), None);
+            assert_eq!(readiness.ineligibility(), None);
         }
     }
 
     #[test]
     fn a_node_without_peers_is_ready_after_one_second() {
         for expected_peers in [0, 1] {
-            let alone = Facts {
+            let alone = ReadinessFacts {
                 peers_seen: 0,
                 ..HEALTHY
             };
             let mut readiness = node(expected_peers, Duration::ZERO);
             readiness.update(&alone, at(999));
-            assert!(readiness.obstacle().is_some());
+            assert!(readiness.ineligibility().is_some());
             assert_eq!(readiness.deadline(), Some(at(1000)));
             readiness.update(&alone, at(1000));
-            assert_eq!(readiness.obstacle(), None);
+            assert_eq!(readiness.ineligibility(), None);
         }
     }
 
@@ -283,36 +292,36 @@ mod tests {
     fn without_configured_peers_a_node_is_ready_once_any_peer_has_been_seen() {
         let mut readiness = node(0, Duration::ZERO);
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 peers_seen: 0,
                 ..HEALTHY
             },
             at(10),
         );
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.update(&HEALTHY, at(20));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
     fn without_configured_peers_a_peer_that_is_already_gone_does_not_settle_the_membership() {
         let mut readiness = node(0, Duration::from_secs(1));
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 peers_gone: true,
                 ..HEALTHY
             },
             at(10),
         );
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.update(&HEALTHY, at(20));
         assert!(
-            readiness.obstacle().is_some(),
+            readiness.ineligibility().is_some(),
             "the new peer has the cluster's state"
         );
         readiness.set_synced();
         readiness.update(&HEALTHY, at(30));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -320,48 +329,52 @@ mod tests {
     {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts {
+        let no_peers = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             ..HEALTHY
         };
         readiness.update(&no_peers, at(1000));
-        assert_eq!(readiness.obstacle(), None, "the peers alone may have died");
-        let isolated = Facts {
+        assert_eq!(
+            readiness.ineligibility(),
+            None,
+            "the peers alone may have died"
+        );
+        let isolated = ReadinessFacts {
             backends_reached: false,
             backends_failed: true,
             ..no_peers
         };
         assert!(readiness.update(&isolated, at(6000)));
-        assert_eq!(readiness.obstacle(), Some(Cause::Isolated));
+        assert_eq!(readiness.ineligibility(), Some(Cause::Isolated));
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 round_complete: false,
                 ..HEALTHY
             },
             at(7000),
         );
         assert_eq!(
-            readiness.obstacle(),
+            readiness.ineligibility(),
             Some(Cause::Ineligible),
             "the new round is not complete"
         );
         readiness.update(&HEALTHY, at(8000));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
     fn the_end_of_an_isolation_counts_as_a_start() {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts {
+        let no_peers = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             peers_ready: 0,
             ..HEALTHY
         };
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 backends_reached: false,
                 backends_failed: true,
                 ..no_peers
@@ -369,7 +382,7 @@ mod tests {
             at(20_000),
         );
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 peers_ready: 0,
                 ..HEALTHY
             },
@@ -382,21 +395,21 @@ mod tests {
     fn a_node_that_loses_its_backends_long_after_its_peers_stays_ready() {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
-        let no_peers = Facts {
+        let no_peers = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             ..HEALTHY
         };
         readiness.update(&no_peers, at(1000));
         readiness.update(
-            &Facts {
+            &ReadinessFacts {
                 backends_reached: false,
                 backends_failed: true,
                 ..no_peers
             },
             at(20_000),
         );
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -404,14 +417,14 @@ mod tests {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));
         // In maintenance there are no health checks: the backends are neither reached nor failed.
-        let facts = Facts {
+        let facts = ReadinessFacts {
             peers_gone: true,
             peers_lost: true,
             backends_reached: false,
             ..HEALTHY
         };
         assert!(!readiness.update(&facts, at(1000)));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
@@ -419,38 +432,38 @@ mod tests {
         let timeout = Duration::from_secs(2);
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.set_synced();
         readiness.update(&HEALTHY, at(200));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
 
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
         assert_eq!(readiness.deadline(), Some(at(2000)));
         readiness.update(&HEALTHY, at(2000));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 
     #[test]
     fn a_node_does_not_wait_for_the_state_of_the_cluster_when_all_peers_are_gone() {
         let timeout = Duration::from_secs(2);
-        let gone = Facts {
+        let gone = ReadinessFacts {
             peers_gone: true,
             ..HEALTHY
         };
         let mut readiness = node(1, timeout);
         readiness.update(&HEALTHY, at(100));
-        assert!(readiness.obstacle().is_some());
+        assert!(readiness.ineligibility().is_some());
         readiness.update(&gone, at(200));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
 
         let mut readiness = node(2, timeout);
         readiness.update(&gone, at(1500));
         assert!(
-            readiness.obstacle().is_some(),
+            readiness.ineligibility().is_some(),
             "the second peer may be alive"
         );
         readiness.update(&gone, at(2000));
-        assert_eq!(readiness.obstacle(), None);
+        assert_eq!(readiness.ineligibility(), None);
     }
 }

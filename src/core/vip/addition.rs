@@ -13,18 +13,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::election::quorum::{Intent, NO_TERM, Quorum};
-use crate::election::{Action, Election, Situation};
+use crate::election::{Election, ElectionAction, Situation};
 use crate::event::Output;
 use crate::guard::{VipOrder, VipReport};
 use crate::model::{Cause, Time, VipId, VipState};
 
-/// The added addresses of one VIP, until they are part of it.
+/// The addresses that a reload has added to a VIP, with an election of their own, until they become
+/// part of the VIP.
 #[derive(Debug, Clone)]
 pub(crate) struct Addition {
     pub(super) addresses: Arc<[IpAddr]>,
     pub(crate) election: Election,
-    /// Why the kernel can't have the addresses.
-    obstacle: Option<Cause>,
+    /// Why the kernel can't have the added addresses; `None` if it can.
+    ineligibility: Option<Cause>,
     /// The guard has removed the addresses, and their votes are not returned yet.
     has_released: bool,
 }
@@ -34,13 +35,13 @@ impl Addition {
         Self {
             addresses,
             election: Election::default(),
-            obstacle: None,
+            ineligibility: None,
             has_released: false,
         }
     }
 
-    /// Makes the decisions of a round. `of_vip` is the situation of the VIP itself. Returns whether
-    /// the addresses can become part of this node's hold.
+    /// Runs one round of the election for the added addresses. `of_vip` is the situation of the VIP
+    /// itself. Returns whether the addresses can now become part of this node's hold of the VIP.
     pub(super) fn update(
         &mut self,
         holds_vip: bool,
@@ -48,13 +49,16 @@ impl Addition {
         outputs: &mut Vec<Output>,
     ) -> bool {
         let mut situation = self.situation(of_vip);
-        situation.own.obstacle = self.obstacle.or((!holds_vip).then_some(Cause::Ineligible));
+        situation.own.ineligibility = self
+            .ineligibility
+            .or((!holds_vip).then_some(Cause::Ineligible));
         self.election.update(&situation);
         if !holds_vip && self.election.hold().is_some() {
             self.election.release(None, Cause::Ineligible, of_vip.now);
         }
         self.carry_out(situation.vip, outputs);
-        // The VIP's hold and fence last as long as the grants for its other addresses (R13).
+        // The VIP's hold and fence last as long as the grants for its other addresses. So the added
+        // ones may join only when their grants last as long (R13 of `PROTOCOL.md`).
         self.election.hold().is_some() && situation.granted_until() >= of_vip.granted_until()
     }
 
@@ -68,7 +72,7 @@ impl Addition {
         let situation = self.situation(of_vip);
         let election = &mut self.election;
         match report {
-            VipReport::Link { state, .. } => self.obstacle = state.obstacle(),
+            VipReport::Link { state, .. } => self.ineligibility = state.ineligibility(),
             VipReport::Probed {
                 requested_at,
                 competitors,
@@ -82,14 +86,15 @@ impl Addition {
             VipReport::Held { until, term } if term == election.term() => {
                 election.hold_confirmed(until, &situation);
             }
-            // During an acquisition this is the answer to an earlier order.
+            // A release that is reported during an acquisition belongs to an earlier order.
             VipReport::Released if election.is_acquiring() => {}
             VipReport::Released | VipReport::Expired | VipReport::Removed => {
                 election.hold_ended(Cause::GuardLost, &situation);
             }
             VipReport::Refused => {
-                // The next guard tries again.
-                self.obstacle = Some(Cause::AddressRefused);
+                // Stay ineligible until the state of the interface is reported again. The next
+                // guard does that at its start, so the attempt is repeated then.
+                self.ineligibility = Some(Cause::AddressRefused);
                 election.hold_ended(Cause::AddressRefused, &situation);
             }
             _ => {}
@@ -112,7 +117,8 @@ impl Addition {
         self.election.public_state() != VipState::Active && self.election.intent() == Intent::None
     }
 
-    /// No member advertises the id of an addition. So only probes and votes decide its election.
+    /// The situation for the election of the added addresses, under the VIP's second id. No member
+    /// advertises that id, so only probes and votes decide this election.
     fn situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
         Situation {
             vip: of_vip.vip.counterpart(),
@@ -124,12 +130,12 @@ impl Addition {
     fn carry_out(&mut self, id: VipId, outputs: &mut Vec<Output>) {
         for action in self.election.take_actions() {
             match action {
-                Action::Order(order) => outputs.push(Output::Order(id, order)),
-                Action::Release { .. } => {
+                ElectionAction::Order(order) => outputs.push(Output::Order(id, order)),
+                ElectionAction::Release { .. } => {
                     outputs.push(Output::Order(id, VipOrder::Release { drain: false }));
                 }
-                Action::Resign(_) => self.has_released = true,
-                Action::Query(_) | Action::Transition(_) => {}
+                ElectionAction::Resign(_) => self.has_released = true,
+                ElectionAction::Query(_) | ElectionAction::Transition(_) => {}
             }
         }
     }

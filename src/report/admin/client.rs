@@ -21,22 +21,26 @@ use tokio::time::timeout;
 
 use super::daemon::ReloadScope;
 use super::daemon::{AdoptRequest, Reloaded};
-use super::events::{Event, EventList};
+use super::events::{EventList, StoredEvent};
 use super::http::{encode, problem_detail};
 use super::overrides::{OverrideList, OverrideRequest};
 use super::{operator_api, tls};
-use crate::status::{ConnectionList, Status};
+use crate::status::{ProxyConnections, Status};
 use chinthe_config::{ErrorReport, Failure};
 
-/// For one request with its complete reply. A healthy node needs milliseconds.
+/// The timeout for one request with its complete reply. A healthy node needs milliseconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// For a reload or an upgrade: longer than the node waits for the result.
+/// The client's timeout for a reload or an upgrade. It is longer than the node's own, so that the
+/// node can still reply.
 const RELOAD_TIMEOUT: Duration = operator_api::RELOAD_TIMEOUT.saturating_add(REQUEST_TIMEOUT);
-/// For the next part of an event stream. A node sends a comment every 10 s if there is no event.
+/// The timeout for the next part of an event stream. A node sends a comment every 10 s if there is
+/// no event.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(40);
-/// In bytes. The status of 1000 backends seen by 100 members has about 3 MB.
+/// The largest reply that the client reads, in bytes. The status of 1000 backends seen by 100
+/// members has about 3 MB.
 const MAX_REPLY: usize = 16 << 20;
-/// In bytes; more than all events that a node stores.
+/// The most bytes that the client buffers for an incomplete event. That is more than all events
+/// that a node stores.
 const MAX_EVENT: usize = 8 << 20;
 
 const DEFAULT_PORT: u16 = 7781;
@@ -47,16 +51,16 @@ const SEE_LOG: &str = "see the log of that node";
 
 /// Where a node's admin server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Target {
+pub enum ServerAddress {
     /// A Unix socket on this host.
     Socket(PathBuf),
-    /// Host and port.
+    /// Host and port of a server without TLS.
     Tcp(String, u16),
     /// Host and port of a server with TLS, and the file with the trusted certificate authorities.
     Tls(String, u16, PathBuf),
 }
 
-impl FromStr for Target {
+impl FromStr for ServerAddress {
     type Err = Failure;
 
     /// Reads `http://HOST:PORT` or `https://HOST:PORT`. Scheme and port are optional.
@@ -78,7 +82,7 @@ impl FromStr for Target {
         }
         let authority = uri.authority().ok_or_else(invalid)?;
         let host = authority.host();
-        // An authority with a user name does not start with the host.
+        // This also refuses a URL with a user name, whose authority does not start with the host.
         let port = match authority.as_str().strip_prefix(host).ok_or_else(invalid)? {
             "" => DEFAULT_PORT,
             rest => rest
@@ -95,7 +99,7 @@ impl FromStr for Target {
     }
 }
 
-impl Display for Target {
+impl Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Socket(path) => write!(f, "{}", path.display()),
@@ -105,7 +109,7 @@ impl Display for Target {
     }
 }
 
-/// An IPv6 address gets brackets.
+/// A host as it is written in a URL: an IPv6 address gets brackets.
 fn url_host(host: &str) -> String {
     if host.contains(':') {
         format!("[{host}]")
@@ -120,17 +124,17 @@ pub enum ClientError {
     /// The node replied with an error.
     #[error("the node at `{target}` {}", refusal(*.status, .detail))]
     Refused {
-        /// The node.
-        target: Target,
+        /// The admin server that has replied.
+        target: ServerAddress,
         /// The status of the reply.
         status: StatusCode,
-        /// The reason that the node gives, or nothing.
+        /// The reason that the node gives; empty if it gives none.
         detail: String,
     },
-    /// The node has not reloaded, upgraded or adopted, and reports why.
+    /// The node has declined a reload, an upgrade or an `adopt`, and reports why.
     #[error(transparent)]
     Declined(ErrorReport),
-    /// There is no complete reply of a node.
+    /// No complete reply has arrived, or it is not that of a chinthe node.
     #[error(transparent)]
     Failed(#[from] Failure),
 }
@@ -157,7 +161,7 @@ impl From<ClientError> for ErrorReport {
 }
 
 /// Gets the status, also as the JSON text that the node sent. Blocks for up to 5 s.
-pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
+pub fn fetch_status(target: &ServerAddress) -> Result<(String, Status), ClientError> {
     let json = get(target, "/api/v1/status")?;
     let status = parse(target, &json)?;
     Ok((json, status))
@@ -165,10 +169,10 @@ pub fn fetch_status(target: &Target) -> Result<(String, Status), ClientError> {
 
 /// Gets the open connections of one service, or of all, as JSON and parsed. Blocks for up to 5 s.
 pub fn fetch_connections(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     service: Option<&str>,
-) -> Result<(String, ConnectionList), ClientError> {
+) -> Result<(String, ProxyConnections), ClientError> {
     let query = service
         .map(|service| format!("?service={}", encode(service)))
         .unwrap_or_default();
@@ -180,7 +184,7 @@ pub fn fetch_connections(
 
 /// Takes a VIP from keepalived, or gives it back. Blocks for up to 5 s.
 pub fn adopt(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     order: &AdoptRequest,
 ) -> Result<String, ClientError> {
@@ -193,14 +197,14 @@ pub fn adopt(
 }
 
 /// Gets the events that the node stores. Blocks for up to 5 s.
-pub fn fetch_events(target: &Target) -> Result<EventList, ClientError> {
+pub fn fetch_events(target: &ServerAddress) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)
 }
 
 /// Sets an override. Returns the overrides of its target. Blocks for up to 5 s. Without an answer
 /// the override may be set or not.
 pub fn set_override(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     order: &OverrideRequest,
 ) -> Result<OverrideList, ClientError> {
@@ -220,17 +224,16 @@ pub fn set_override(
 /// Reloads the configuration of a node, or of the cluster. Blocks for up to 33 s.
 /// Without an answer the node may have reloaded or not.
 pub fn reload(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     scope: &ReloadScope,
 ) -> Result<Reloaded, ClientError> {
     let query = match scope {
         ReloadScope::Node => String::new(),
         ReloadScope::Cluster { without } if without.is_empty() => "?cluster".into(),
-        ReloadScope::Cluster { without } => format!(
-            "?cluster&without={}",
-            super::http::encode(&without.join(","))
-        ),
+        ReloadScope::Cluster { without } => {
+            format!("?cluster&without={}", encode(&without.join(",")))
+        }
     };
     request_change(
         RELOAD_TIMEOUT,
@@ -240,10 +243,10 @@ pub fn reload(
     )
 }
 
-/// Replaces the daemon of a node by the installed program. With `if_new` it only reloads if that is
-/// the running one.
+/// Upgrades a node: replaces its daemon by the installed binary. With `if_new`, the node only
+/// reloads if that binary is already running.
 pub fn upgrade(
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     if_new: bool,
 ) -> Result<Reloaded, ClientError> {
@@ -257,7 +260,7 @@ pub fn upgrade(
 
 fn request_change<T: DeserializeOwned>(
     limit: Duration,
-    target: &Target,
+    target: &ServerAddress,
     token: Option<&str>,
     path: &str,
 ) -> Result<T, ClientError> {
@@ -276,11 +279,12 @@ fn request_change<T: DeserializeOwned>(
     }
 }
 
-/// Passes each event with an id above `after` to `handle`, until that breaks. Blocks.
+/// Follows a node's event stream, and passes each event with an id above `after` to `handle`.
+/// Blocks until `handle` returns `Break`, or the stream fails.
 pub fn follow_events(
-    target: &Target,
+    target: &ServerAddress,
     after: u64,
-    mut handle: impl FnMut(Event) -> ControlFlow<()>,
+    mut handle: impl FnMut(StoredEvent) -> ControlFlow<()>,
 ) -> Result<(), ClientError> {
     let get = Request::get("/api/v1/events")
         .header(header::ACCEPT, "text/event-stream")
@@ -319,11 +323,11 @@ fn with_token(request: request::Builder, token: Option<&str>) -> request::Builde
     }
 }
 
-fn parse<T: DeserializeOwned>(target: &Target, json: &str) -> Result<T, ClientError> {
+fn parse<T: DeserializeOwned>(target: &ServerAddress, json: &str) -> Result<T, ClientError> {
     serde_json::from_str(json).map_err(|error| not_a_node(target, &error))
 }
 
-fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
+fn not_a_node(target: &ServerAddress, error: &dyn Display) -> ClientError {
     let hint = "use the port of `admin.listen`, 7781 by default, and `https://` if the port has a certificate";
     Failure::new(
         format!("the server at `{target}` is not a chinthe node: {error}"),
@@ -332,33 +336,25 @@ fn not_a_node(target: &Target, error: &dyn Display) -> ClientError {
     .into()
 }
 
-fn no_answer(target: &Target) -> ClientError {
+fn no_answer(target: &ServerAddress) -> ClientError {
     Failure::new(format!("the node at `{target}` does not answer"), SEE_LOG).into()
 }
 
 /// Runs a future in a runtime of its own.
 fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_io()
-        .enable_time()
-        .build();
     let hint = "this host may have no free file descriptors or memory";
-    let runtime =
-        runtime.map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?;
-    let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
-    // Does not wait for a name that is still being resolved.
-    runtime.shutdown_background();
-    result
+    crate::block_on(work)
+        .map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?
 }
 
-fn get(target: &Target, path: &str) -> Result<String, ClientError> {
+fn get(target: &ServerAddress, path: &str) -> Result<String, ClientError> {
     request(REQUEST_TIMEOUT, target, Request::get(path), String::new())
 }
 
 /// Sends one request, and returns the complete body of its reply.
 fn request(
     limit: Duration,
-    target: &Target,
+    target: &ServerAddress,
     request: request::Builder,
     body: String,
 ) -> Result<String, ClientError> {
@@ -373,7 +369,10 @@ fn request(
     })
 }
 
-async fn read_body(target: &Target, reply: Response<Incoming>) -> Result<Bytes, ClientError> {
+async fn read_body(
+    target: &ServerAddress,
+    reply: Response<Incoming>,
+) -> Result<Bytes, ClientError> {
     let body = Limited::new(reply.into_body(), MAX_REPLY).collect().await;
     Ok(body.map_err(|error| not_a_node(target, &error))?.to_bytes())
 }
@@ -383,13 +382,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection for S {}
 
 /// Connects and sends a request. Returns the reply if its status is 200.
 async fn send(
-    target: &Target,
+    target: &ServerAddress,
     request: request::Builder,
     body: String,
 ) -> Result<Response<Incoming>, ClientError> {
     let unreachable = |error| connect_error(target, &error);
     let (host, stream): (&str, Box<dyn Connection>) = match target {
-        Target::Socket(path) => {
+        ServerAddress::Socket(path) => {
             let socket = chinthe_config::files::Handle::of(path).map_err(unreachable)?;
             (
                 "localhost",
@@ -400,26 +399,16 @@ async fn send(
                 ),
             )
         }
-        Target::Tcp(host, port) => (
-            host,
-            Box::new(
-                TcpStream::connect((host.as_str(), *port))
-                    .await
-                    .map_err(unreachable)?,
-            ),
-        ),
-        Target::Tls(host, port, ca_file) => {
+        ServerAddress::Tcp(host, port) | ServerAddress::Tls(host, port, _) => {
             let stream = TcpStream::connect((host.as_str(), *port))
                 .await
                 .map_err(unreachable)?;
-            (
-                host,
-                Box::new(
-                    tls::connect(stream, host, ca_file)
-                        .await
-                        .map_err(unreachable)?,
-                ),
-            )
+            if let ServerAddress::Tls(.., ca_file) = target {
+                let stream = tls::connect(stream, host, ca_file).await;
+                (host, Box::new(stream.map_err(unreachable)?))
+            } else {
+                (host, Box::new(stream))
+            }
         }
     };
     let request = request
@@ -429,13 +418,13 @@ async fn send(
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| not_a_node(target, &error))?;
-    // The connection transfers the data. The reply reports its errors.
+    // Hyper's connection has to be polled to transfer the data. Its errors also show in the reply.
     tokio::task::spawn_local(connection);
     let reply = sender
         .send_request(request)
         .await
         .map_err(|error| match target {
-            Target::Socket(_) if !error.is_parse() => Failure::new(
+            ServerAddress::Socket(_) if !error.is_parse() => Failure::new(
                 format!("the daemon at `{target}` has ended before it answered"),
                 SEE_LOG,
             )
@@ -454,7 +443,7 @@ async fn send(
     })
 }
 
-/// The second half of a sentence that begins with the node.
+/// The end of the error message "the node at … ", for a reply with this status and detail.
 fn refusal(status: StatusCode, detail: &str) -> String {
     if detail.is_empty() {
         format!("answers {status}")
@@ -463,7 +452,7 @@ fn refusal(status: StatusCode, detail: &str) -> String {
     }
 }
 
-fn connect_error(target: &Target, error: &io::Error) -> Failure {
+fn connect_error(target: &ServerAddress, error: &io::Error) -> Failure {
     let reason = match error.kind() {
         io::ErrorKind::NotFound => "the socket does not exist".to_owned(),
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
@@ -476,20 +465,20 @@ fn connect_error(target: &Target, error: &io::Error) -> Failure {
         _ if error.kind() == io::ErrorKind::PermissionDenied => {
             "run this command as root or as a member of the daemon's group, or use `--admin http://HOST:7781`"
         }
-        Target::Socket(_) => {
+        ServerAddress::Socket(_) => {
             "check that chinthe runs on this host, or ask another node with `--admin http://HOST:7781`"
         }
-        Target::Tcp(..) => {
+        ServerAddress::Tcp(..) => {
             "check that chinthe runs there, and that its `admin.listen` is reachable from this host"
         }
-        Target::Tls(..) => {
+        ServerAddress::Tls(..) => {
             "the node needs `admin.node_port` and a certificate for this host; `--ca-file FILE` names its authority"
         }
     };
     Failure::new(format!("cannot connect to `{target}`: {reason}"), hint)
 }
 
-/// Finds the events in parts of an event stream.
+/// An incremental parser for a stream of server-sent events.
 #[derive(Debug, Default)]
 struct EventParser {
     /// The beginning of an event whose end has not arrived.
@@ -497,9 +486,9 @@ struct EventParser {
 }
 
 impl EventParser {
-    /// The events that are complete with `data`. Other blocks of the stream, such as comments, are
-    /// skipped.
-    fn push(&mut self, data: &[u8]) -> Vec<Event> {
+    /// Adds the next bytes of the stream, and returns the events that they complete. Other blocks
+    /// of the stream, such as comments, are skipped.
+    fn push(&mut self, data: &[u8]) -> Vec<StoredEvent> {
         self.buffer.extend_from_slice(data);
         let mut events = Vec::new();
         let mut rest = &self.buffer[..];
@@ -526,8 +515,8 @@ mod tests {
     use super::*;
     use crate::status;
 
-    fn tcp(host: &str, port: u16) -> Target {
-        Target::Tcp(host.to_owned(), port)
+    fn tcp(host: &str, port: u16) -> ServerAddress {
+        ServerAddress::Tcp(host.to_owned(), port)
     }
 
     #[test]
@@ -549,7 +538,7 @@ mod tests {
             "http://ha1?x",
             "a b",
         ] {
-            assert!(text.parse::<Target>().is_err(), "{text}");
+            assert!(text.parse::<ServerAddress>().is_err(), "{text}");
         }
     }
 
@@ -622,7 +611,7 @@ mod tests {
     fn a_missing_socket_is_an_error_with_a_hint() {
         let missing =
             std::env::temp_dir().join(format!("chinthe-no-socket-{}", std::process::id()));
-        let error = fetch_status(&Target::Socket(missing)).expect_err("there is no socket");
+        let error = fetch_status(&ServerAddress::Socket(missing)).expect_err("there is no socket");
         let ClientError::Failed(Failure { message, hint }) = error else {
             panic!("{error}")
         };

@@ -28,14 +28,14 @@ mod tls;
 pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
-    ClientError, Target, adopt, fetch_connections, fetch_events, fetch_status, follow_events,
-    reload, set_override, upgrade,
+    ClientError, ServerAddress, adopt, fetch_connections, fetch_events, fetch_status,
+    follow_events, reload, set_override, upgrade,
 };
 pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, ReloadScope,
     Reloaded, RequestCounts, Sources,
 };
-pub use events::{Event, EventList, EventLog};
+pub use events::{EventList, EventLog, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{
     OverrideEntry, OverrideList, OverrideRequest, OverrideSetting, parse_backend, parse_node,
