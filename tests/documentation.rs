@@ -202,7 +202,8 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
     assert_no_mistakes(|page| {
         let mut mistakes = Vec::new();
         for text in page.blocks(&["toml"]) {
-            if text.contains("[cluster]") && text.contains("\nseeds = ") {
+            let has_seeds = text.contains("[cluster]") && text.contains("\nseeds = ");
+            if has_seeds || text.contains("[cluster]\nname = ") {
                 mistakes.extend(
                     config::parse(text, "block")
                         .err()
@@ -221,6 +222,16 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
         }
         mistakes
     });
+}
+
+#[test]
+fn the_added_backend_and_service_fit_the_configuration_of_the_first_page() {
+    let guide = include_str!("../config/guide/adding-a-service.md");
+    let page = Page::new(Path::new("both"), &[README, guide].concat());
+    let text = page.blocks(&["toml"]).join("\n");
+    let (config, _) = config::parse(&text, "it").expect("the configuration is valid");
+    let backends = config.services.iter().map(|service| service.backends.len());
+    assert_eq!(backends.collect::<Vec<_>>(), [3, 1]);
 }
 
 /// Writes the manual pages into a directory with this name. Returns a function that reads the

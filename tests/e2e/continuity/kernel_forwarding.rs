@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::support::firewall::nft;
+use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::problems::await_problem;
@@ -23,6 +24,7 @@ use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, sum};
 use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_connection_continues_after_a_power_off_with_the_file_of_the_guide),
     test_fn!(open_connections_continue_while_both_nodes_are_replaced),
     test_fn!(open_connections_continue_on_a_third_node_although_datagrams_get_lost),
     test_fn!(every_fault_of_two_nodes_leaves_all_connections_open),
@@ -90,6 +92,30 @@ fn assert_all_survive(sessions: Sessions) {
     eprintln!("{survivors:?}");
     assert_eq!(survivors.survived, survivors.all);
     assert!(survivors.longest_stall < LONGEST_STALL, "{survivors:?}");
+}
+
+fn a_connection_continues_after_a_power_off_with_the_file_of_the_guide(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !is_installed("conntrack", "conntrack") {
+        return Ok(());
+    }
+    let page = include_str!("../../../config/guide/connections.md");
+    let file = guide::block(page, "## Keep connections when a node dies", "toml");
+    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(file.into())))?;
+    let client = scene.lab.machine("client")?;
+    let mut stream = client.namespace().within(|| TcpStream::connect((VIP, 80)))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    let ha2 = scene.node("ha2")?;
+    let port = format!("sport={} ", stream.local_addr()?.port());
+    let has_replica = || count_entries(ha2, &port) > 0;
+    scene.lab.wait_for("the replica", PATIENCE, has_replica)?;
+    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    let mut version = [0; 5];
+    stream.read_exact(&mut version)?;
+    assert_eq!(&version, b"HTTP/");
+    Ok(())
 }
 
 fn open_connections_continue_while_both_nodes_are_replaced(sandbox: Sandbox) -> Outcome {

@@ -9,6 +9,7 @@ use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::support::firewall::{accept_packets, drop_packets};
+use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
@@ -25,6 +26,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(no_counter_and_no_order_of_backends_shows_the_checks),
     test_fn!(a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup),
 ];
+
+const GUIDE: &str = include_str!("../../../config/guide/path-checks.md");
 
 /// Two more services: one that the kernel forwards, and one for UDP.
 const SERVICES: &str = "
@@ -67,11 +70,8 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
                 .succeed()
                 .is_ok_and(|text| text.contains("path check succeeds from ha2"))
         })?;
-    drop_packets(
-        scene.lab.machine("ha1")?,
-        "input",
-        "tcp dport 80 tcp flags syn",
-    )?;
+    let ha1 = scene.lab.machine("ha1")?;
+    guide::run(ha1, guide::block(GUIDE, "Close port 80", "sh"))?;
     scene.await_holder("ha2", PATIENCE)?;
     for node in ["ha1", "ha2"] {
         await_problem(
@@ -97,7 +97,9 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
         ha2.log_text()
             .contains("can't reach `myweb` through `vi_1` (192.168.56.69:80) on `ha1`")
     );
-    accept_packets(scene.lab.machine("ha1")?)?;
+    let status = ha2.command().arg("status").exit_with(&[3])?;
+    guide::assert_printed(guide::block(GUIDE, "Close port 80", "text"), &status);
+    guide::run(ha1, guide::block(GUIDE, "Open the port again", "sh"))?;
     scene.await_home()?;
     scene.assert_one_answerer();
     await_none(&scene.lab, &["ha1", "ha2"])

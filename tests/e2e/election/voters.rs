@@ -9,6 +9,7 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
 use crate::support::cluster::members;
+use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
@@ -23,7 +24,10 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_report_a_node_that_does_not_vote_yet),
 ];
 
-const GUIDE: &str = include_str!("../../../config/guide/procedures.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../config/guide/procedures.md"),
+    include_str!("../../../config/guide/adding-a-node.md")
+);
 
 /// The operator's directory. It also has the program under its usual name.
 const DIRECTORY: &str = "/run/operator";
@@ -54,10 +58,7 @@ fn start(sandbox: Sandbox, file: String) -> Result<Scene, Box<dyn std::error::Er
 
 /// The commands below a heading of the guide.
 fn commands(heading: &str) -> &'static str {
-    let section = GUIDE.split_once(&format!("### {heading}\n"));
-    let block = section.and_then(|(_, section)| section.split_once("```sh\n"));
-    let commands = block.and_then(|(_, block)| block.split_once("```"));
-    commands.expect("the guide has this task").0
+    guide::block(GUIDE, &format!("# {heading}\n"), "sh")
 }
 
 /// Runs a task of the guide. The variable `nodes` keeps its value for the next one.
@@ -145,7 +146,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     scene.await_home()?;
 
     let began = Instant::now();
-    follow(lab, "Add a voter")?;
+    follow(lab, "Add several nodes")?;
     await_voters(lab, &all)?;
     follow(lab, "Restart all voters")?;
     follow(lab, "Remove a voter")?;

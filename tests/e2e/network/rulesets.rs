@@ -9,6 +9,7 @@ use std::{env, fs};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
 use crate::support::active_cluster::Cluster;
+use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
@@ -21,6 +22,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(kernel_forwarding_has_the_listed_rules),
     test_fn!(a_shared_port_has_the_listed_rules),
 ];
+
+const GUIDE: &str = include_str!("../../../config/guide/host.md");
 
 fn active_all_has_the_listed_rules(sandbox: Sandbox) -> Outcome {
     all_nodes(sandbox, None, "active-all")
@@ -162,6 +165,9 @@ fn the_holder_has_the_listed_rules_at_rest_and_while_it_drains(sandbox: Sandbox)
             !listing(cluster.node(1)).contains("the ring")
         })?;
     check(&cluster.lab, "ha1", "holder")?;
+    let example = |language| guide::block(GUIDE, "## See what chinthe has added", language);
+    let output = guide::run(cluster.node(1).machine(), example("sh"))?;
+    guide::assert_printed(example("text"), &output);
     let _open = cluster.connect(2)?;
     cluster.tell(1, "move vi_1 ha2")?;
     cluster.await_holder(2)?;
