@@ -302,14 +302,49 @@ fn the_first_page_shows_the_configuration_that_init_writes() {
     );
 }
 
+/// The options that only imitate HAProxy's health checks. The reference lists them last.
+const IMITATIONS: [&str; 16] = [
+    "service.timeout.check",
+    "service.check.request",
+    "service.check.drain_status",
+    "service.check.max_bytes",
+    "service.check.strict",
+    "service.check.steps.connect",
+    "service.check.steps.tls",
+    "service.check.steps.expect_status",
+    "service.check.steps.list",
+    "service.check.steps.min_bytes",
+    "service.check.login",
+    "service.check.agent_address",
+    "service.check.agent_send",
+    "service.check.agent_interval",
+    "service.check.interval_down",
+    "service.check.interval_fast",
+];
+
 #[test]
 fn the_operating_guide_has_all_options() {
-    assert_generated(
-        "config/guide/reference.md",
-        REFERENCE,
-        "options",
-        &config::reference(),
-    );
+    let table = config::reference();
+    let (imitations, others): (Vec<&str>, Vec<&str>) =
+        table.split_inclusive('\n').partition(|row| {
+            let is_about = |path: &&str| row.starts_with(&format!("| `{path}` |"));
+            IMITATIONS.iter().any(is_about)
+        });
+    assert_eq!(imitations.len(), IMITATIONS.len());
+    let path = "config/guide/reference.md";
+    assert_generated(path, REFERENCE, "options", &others.concat());
+    let header = others[..2].concat();
+    let last_table = header + &imitations.concat();
+    assert_generated(path, REFERENCE, "imitations", &last_table);
+}
+
+#[test]
+fn the_reference_begins_with_twenty_options_that_exist() {
+    let common = first_column(REFERENCE, "| option | sets |");
+    let known = SETTINGS
+        .iter()
+        .filter(|setting| common.contains(setting.path));
+    assert_eq!((common.len(), known.count()), (20, 20));
 }
 
 #[test]

@@ -597,9 +597,9 @@ settings! {
     SERVICE_CHECK_INTERVAL: Duration = "service.check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one check to the start of the next.";
     SERVICE_CHECK_INTERVAL_DOWN: Option<Duration> = "service.check.interval_down", INTERVAL, Commented("\"5s\""), Reload,
-        "The same while the backend is down. Default: `interval`.";
+        "The `interval` while the backend is down. Default: `interval`.";
     SERVICE_CHECK_INTERVAL_FAST: Option<Duration> = "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
-        "The same after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
+        "The `interval` after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
     SERVICE_CHECK_TIMEOUT: Option<Duration> = "service.check.timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"2s\""), Reload,
         "A check that takes longer has failed. With `connect_timeout`, this time begins when the check has connected. Default: `interval`.";
     SERVICE_CHECK_CONNECT_TIMEOUT: Option<Duration> = "service.check.connect_timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"1s\""), Reload,
