@@ -24,3 +24,4 @@ pub(crate) mod servers;
 pub(crate) mod session_process;
 pub(crate) mod sniffer;
 pub(crate) mod stage;
+pub(crate) mod tls;
