@@ -104,7 +104,9 @@ fn a_connection_continues_after_a_power_off_with_the_file_of_the_guide(
     let file = guide::block(page, "## Keep connections when a node dies", "toml");
     let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Text(file.into())))?;
     let client = scene.lab.machine("client")?;
-    let mut stream = client.namespace().within(|| TcpStream::connect((VIP, 80)))?;
+    let mut stream = client
+        .namespace()
+        .within(|| TcpStream::connect((VIP, 80)))?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let ha2 = scene.node("ha2")?;
     let port = format!("sport={} ", stream.local_addr()?.port());
