@@ -19,7 +19,7 @@ use crate::cluster::adoption::Adoption;
 use crate::driver::health::Health;
 use crate::driver::network::Network;
 use crate::driver::upgrade::Inheritance;
-use crate::driver::{Driver, End};
+use crate::driver::{Driver, DriverExit};
 use crate::report::Reporter;
 use crate::report::event_history::EventHistory;
 use crate::report::observer::Observer;
@@ -73,7 +73,7 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
         run_daemon(options, Arc::new(launcher), &mut old_daemon),
         old_daemon,
     ) {
-        // The old daemon reports it to the operator.
+        // During an upgrade, send the error to the old daemon, which reports it to the operator.
         (Err(error), Some(link)) => link
             .send(&Message::Failed {
                 report: error.into(),
@@ -83,7 +83,8 @@ pub fn run(options: &RunOptions) -> Result<(), RunError> {
     }
 }
 
-/// Takes `old_daemon` when nothing can fail any more.
+/// Starts the daemon and runs it to its end. The link in `old_daemon` is taken out only when the
+/// start can no longer fail, so that the caller can report an earlier error through it.
 fn run_daemon(
     options: &RunOptions,
     launcher: Arc<Launcher>,
@@ -108,8 +109,8 @@ fn run_daemon(
             "the daemon's user can become root by changing the configuration; `chown root {path}` prevents that"
         );
     }
-    // Only at the first start: the probes can load modules, and an upgrade or a crash has no time
-    // for that.
+    // Probe the kernel's features only at the first start. The probes can load modules, which takes
+    // too long for an upgrade or a restart after a crash.
     if old_daemon.is_none() && !has_crashed && !valid.interfaces.is_empty() {
         log_missing_features(config);
     }
@@ -128,10 +129,13 @@ fn run_daemon(
             driver_user
                 .drop_privileges()
                 .map_err(|error| privileges_error(&error))?;
-            // Without a driver another thread could not start, and `run` returns the error.
+            // No driver arrives if the rest of the start has failed. `run_daemon` then returns that
+            // error.
             Ok(driver
                 .recv()
-                .map_or(End::Unused, |(driver, inheritance)| driver.run(inheritance)))
+                .map_or(DriverExit::Unused, |(driver, inheritance)| {
+                    driver.run(inheritance)
+                }))
         });
     let thread = thread.map_err(|error| thread_error(&error))?;
     launcher::drop_privileges(&user).map_err(|error| privileges_error(&error))?;
@@ -157,7 +161,8 @@ fn run_daemon(
         }
         .emit();
     }
-    // The workers of a new daemon get their listeners when it takes over.
+    // During an upgrade, hold the listeners back: the proxy workers get them only when this daemon
+    // takes over.
     let listeners = old_daemon
         .is_some()
         .then(|| std::mem::take(&mut prepared.opened));
@@ -178,30 +183,32 @@ fn run_daemon(
             listeners,
             files,
         });
-    // Fails if the thread has kept its privileges. Then it has ended with that error.
+    // The send fails only if the driver's thread could not drop its privileges. It has then ended,
+    // and `join` returns that error.
     let _ = start_driver.send((driver, inheritance));
     // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts
     // another daemon.
     let end = thread.join().unwrap_or_else(|_| std::process::abort());
-    let end = end.unwrap_or_else(|error| End::Stopped(Some(error), OldDaemons::default()));
+    let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), OldDaemons::default()));
 
-    let has_stopped = matches!(end, End::Stopped(..));
-    let outcome = match end {
-        End::Stopped(error, old_daemons) => {
-            drain(&proxy, old_daemons);
-            drop(background);
-            error.map_or(Ok(()), Err)
-        }
-        End::Replaced(replaced) => replaced
-            .finish_connections(&proxy, background)
-            .map_err(|_| {
-                Failure::new(
-                    "an old daemon cuts its connections, because the new one has ended",
-                    "the log shows why",
-                )
-            }),
-        End::Unused => Ok(()),
-    };
+    let has_stopped = matches!(end, DriverExit::Stopped(..));
+    let outcome =
+        match end {
+            DriverExit::Stopped(error, old_daemons) => {
+                drain(&proxy, old_daemons);
+                drop(background);
+                error.map_or(Ok(()), Err)
+            }
+            DriverExit::Replaced(replaced) => replaced
+                .finish_connections(&proxy, background)
+                .map_err(|_| {
+                    Failure::new(
+                        "an old daemon cuts its connections, because the new one has ended",
+                        "the log shows why",
+                    )
+                }),
+            DriverExit::Unused => Ok(()),
+        };
     drop(proxy);
     if let Some(tracing) = tracing {
         tracing.finish();
@@ -222,7 +229,7 @@ fn user_error(config: &Config, error: &io::Error) -> Failure {
     )
 }
 
-/// Lets the remaining connections finish.
+/// Closes the listeners, and waits up to `DRAIN_TIMEOUT` for the open connections to finish.
 fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     proxy.close_listeners();
     old_daemons.close_udp_listeners();

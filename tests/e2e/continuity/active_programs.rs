@@ -19,7 +19,7 @@ use crate::support::active_cluster::{Cluster, config};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker};
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 use crate::support::servers::run;
 use crate::support::tls::{Connector, Stream};
 
@@ -118,7 +118,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     if !is_installed(server.program, server.program) || !is_installed("openssl", "openssl") {
         return Ok(());
     }
-    let pem = sandbox.folder().join("www.pem");
+    let pem = sandbox.directory().join("www.pem");
     let tls = Connector::with_new_certificate(&pem).map_err(|error| error.to_string())?;
     let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, "")? else {
         return Ok(());
@@ -142,7 +142,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     for node in lab.nodes() {
         fs::write(node.config(), &text)?;
         set_health(node, 0)?;
-        fs::copy(&pem, node.machine().run_folder().join("www.pem"))?;
+        fs::copy(&pem, node.machine().run_directory().join("www.pem"))?;
         programs.push(start_server(node, server, &log_of(node))?);
     }
     lab.nodes()[..2].iter().try_for_each(Node::start)?;
@@ -161,7 +161,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
             "after {after}: {shares:?}"
         );
         open.extend(new);
-        let result = open.iter_mut().try_for_each(Tunnel::echo);
+        let result = echo(&mut open);
         Ok(result.map_err(|error| format!("after {after}: {error}"))?)
     };
     cluster.node(3).start()?;
@@ -206,7 +206,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     );
     assert!(shares.len() == 3 && shares.values().all(|share| *share >= 60));
     for node in lab.nodes() {
-        lab.wait_for("the client's addresses in the log", PATIENCE, || {
+        lab.wait_for("the client's addresses in the log", WAIT_TIMEOUT, || {
             let log = fs::read_to_string(log_of(node)).unwrap_or_default();
             log.contains("10.0.100.2") && log.contains("fd00:100::2")
         })?;
@@ -226,7 +226,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
         let result = tunnel.stream.read(&mut [0]).map_err(|error| error.kind());
         assert_eq!(result, Err(ErrorKind::ConnectionReset));
     }
-    others.iter_mut().try_for_each(Tunnel::echo)?;
+    echo(&mut others)?;
     println!("power-off: {} end, {} continue", lost.len(), others.len());
     Ok(())
 }
@@ -236,7 +236,7 @@ fn await_counts(cluster: &Cluster, counts: &BTreeMap<String, usize>) -> Outcome 
     let ha2 = cluster.node(2);
     let texts = counts.iter().map(|(node, open)| format!("{node} {open}"));
     let text = texts.collect::<Vec<_>>().join(", ");
-    cluster.lab.wait_for(&text, PATIENCE, || {
+    cluster.lab.wait_for(&text, WAIT_TIMEOUT, || {
         cluster
             .tell(2, "status")
             .is_ok_and(|status| status.contains(&text))
@@ -250,7 +250,7 @@ fn await_counts(cluster: &Cluster, counts: &BTreeMap<String, usize>) -> Outcome 
 /// Writes the file of the check. It passes with 0.
 fn set_health(node: &Node, number: u8) -> io::Result<()> {
     fs::write(
-        node.machine().run_folder().join("health"),
+        node.machine().run_directory().join("health"),
         number.to_string(),
     )
 }
@@ -258,7 +258,7 @@ fn set_health(node: &Node, number: u8) -> io::Result<()> {
 fn start_server(node: &Node, server: &Server, log: &Path) -> Result<Child, Box<dyn Error>> {
     let machine = node.machine();
     let config = server.config.replace("NODE", node.name());
-    fs::write(machine.run_folder().join("server.conf"), config)?;
+    fs::write(machine.run_directory().join("server.conf"), config)?;
     let mut command = machine.command(server.program);
     let child = run(command.args(server.arguments.split(' ')), log)?;
     let listens = || {
@@ -269,7 +269,7 @@ fn start_server(node: &Node, server: &Server, log: &Path) -> Result<Child, Box<d
         sockets.is_ok_and(|sockets| !sockets.is_empty())
     };
     assert!(
-        holds_within(PATIENCE, listens),
+        holds_within(WAIT_TIMEOUT, listens),
         "{} doesn't start",
         server.program
     );
@@ -335,9 +335,13 @@ fn count_by_node(tunnels: &[Tunnel]) -> BTreeMap<String, usize> {
     counts
 }
 
-impl Tunnel {
-    fn echo(&mut self) -> io::Result<()> {
-        self.stream.write_all(b"?")?;
-        self.stream.read_exact(&mut [0])
+/// Sends a byte through each tunnel, and waits until all have returned.
+fn echo(tunnels: &mut [Tunnel]) -> io::Result<()> {
+    for tunnel in &mut *tunnels {
+        tunnel.stream.write_all(b"?")?;
     }
+    for tunnel in tunnels {
+        tunnel.stream.read_exact(&mut [0])?;
+    }
+    Ok(())
 }

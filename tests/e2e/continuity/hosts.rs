@@ -23,7 +23,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program as _;
-use crate::support::scene::{self, PATIENCE, VIP};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -226,7 +226,7 @@ type Fates = Vec<((&'static str, Program), [Fate; 2])>;
 impl Cluster {
     /// Returns when ha1 holds the VIP.
     fn start(sandbox: Sandbox, host: Host) -> Result<Self, Box<dyn Error>> {
-        let builder = scene::post(sandbox)
+        let builder = scene::default_cluster(sandbox)
             .backends(4)
             .config(ConfigSource::Text(CONFIG.into()));
         let lab = builder.without_daemons().start()?;
@@ -269,7 +269,7 @@ impl Cluster {
         } else {
             lab.node("ha1")?.start()?;
             lab.node("ha2")?.start()?;
-            lab.wait_for("both nodes", PATIENCE, || {
+            lab.wait_for("both nodes", WAIT_TIMEOUT, || {
                 lab.nodes().iter().all(scene::is_ready)
             })?;
             cluster.await_holder("ha1")?;
@@ -285,7 +285,7 @@ impl Cluster {
         let holds = || self.lab.nodes().iter().all(is_right);
         Ok(self
             .lab
-            .wait_for(&format!("{name} to hold the VIP"), PATIENCE, holds)?)
+            .wait_for(&format!("{name} to hold the VIP"), WAIT_TIMEOUT, holds)?)
     }
 
     /// The clients' machines, each with all programs.
@@ -404,7 +404,11 @@ impl Connection {
     fn keep_using(&self, ends_at: &OnceLock<Instant>) -> io::Result<()> {
         while ends_at.get().is_none_or(|at| Instant::now() < *at) {
             self.exchange()?;
-            thread::park_timeout(REQUEST_INTERVAL);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "this sets the rate of the requests"
+            )]
+            thread::sleep(REQUEST_INTERVAL);
         }
         self.exchange()
     }
@@ -486,7 +490,7 @@ fn add_bridges(lab: &Lab) -> Outcome {
 }
 
 fn start_haproxy(lab: &Lab, node: &Node) -> Outcome {
-    let file = node.machine().run_folder().join("haproxy.cfg");
+    let file = node.machine().run_directory().join("haproxy.cfg");
     fs::write(&file, HAPROXY)?;
     let log = lab.logs().join(format!("{}-haproxy.log", node.name()));
     run(
@@ -501,7 +505,7 @@ fn start_haproxy(lab: &Lab, node: &Node) -> Outcome {
 
 fn start_keepalived(lab: &Lab, name: &str, priority: &str) -> Result<Child, Box<dyn Error>> {
     let machine = lab.machine(name)?;
-    let file = |name: &str| machine.run_folder().join(name);
+    let file = |name: &str| machine.run_directory().join(name);
     fs::write(
         file("keepalived.conf"),
         KEEPALIVED.replace("PRIORITY", priority),

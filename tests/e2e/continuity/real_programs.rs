@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, PATIENCE, VIP, holder};
+use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, holder};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -119,7 +119,11 @@ impl Kind {
     fn keep_using(self, mut stream: TcpStream, is_over: &AtomicBool) -> io::Result<()> {
         while !is_over.load(Ordering::Relaxed) {
             self.advance(&mut stream)?;
-            thread::park_timeout(REQUEST_INTERVAL);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "this sets the rate of the requests"
+            )]
+            thread::sleep(REQUEST_INTERVAL);
         }
         self.advance(&mut stream)
             .and_then(|()| self.advance(&mut stream))
@@ -187,8 +191,8 @@ fn count_lost(
 fn start_nginx(lab: &Lab, node: &Node) -> Outcome {
     let machine = node.machine();
     host::set(machine, "ipv4/ip_nonlocal_bind", "1")?;
-    fs::write(machine.run_folder().join("nginx.conf"), NGINX)?;
-    File::create(machine.run_folder().join("large"))?.set_len(1 << 30)?;
+    fs::write(machine.run_directory().join("nginx.conf"), NGINX)?;
+    File::create(machine.run_directory().join("large"))?.set_len(1 << 30)?;
     let arguments = "-p /run/chinthe -c nginx.conf -e stderr".split(' ');
     let log = lab.logs().join(format!("{}-nginx.log", node.name()));
     run(machine.command("nginx").args(arguments), &log).map(drop)
@@ -199,7 +203,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     install(CHINTHE)?;
-    let builder = scene::post(sandbox)
+    let builder = scene::default_cluster(sandbox)
         .program(INSTALLED)
         .config(ConfigSource::Text(CONFIG.into()));
     let lab = &builder.without_daemons().start()?;
@@ -214,7 +218,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
             arp_monitor.answerers(since).contains(name)
                 && arp_monitor.holder().as_deref() == Some(name)
         };
-        Ok(lab.wait_for(&format!("{name} to answer"), PATIENCE, answers)?)
+        Ok(lab.wait_for(&format!("{name} to answer"), WAIT_TIMEOUT, answers)?)
     };
     let pause = || -> Outcome {
         ha1.machine().cut_off(true)?;
@@ -223,7 +227,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
         await_holder("ha1")
     };
     lab.nodes().iter().try_for_each(Node::start)?;
-    lab.wait_for("both nodes", PATIENCE, || {
+    lab.wait_for("both nodes", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(scene::is_ready)
     })?;
     await_holder("ha1")?;
@@ -264,10 +268,10 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
         (format!("{name}.conf"), text)
     });
     let imported = chinthe_import::import(&files, &[], "")?;
-    let builder = scene::post(sandbox).config(ConfigSource::Text(imported.toml));
+    let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(imported.toml));
     let lab = builder.without_daemons().start()?;
     for node in lab.nodes() {
-        let file = node.machine().run_folder().join("mosquitto.conf");
+        let file = node.machine().run_directory().join("mosquitto.conf");
         fs::write(&file, MOSQUITTO)?;
         host::open(node, &["tcp dport 1883".into()])?;
         let log = lab.logs().join(format!("{}-mosquitto.log", node.name()));
@@ -287,7 +291,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
     for name in ["ha2", "ha1"] {
         let node = lab.node(name)?;
         node.start()?;
-        lab.wait_for(&format!("{name} to hold the VIP"), PATIENCE, || {
+        lab.wait_for(&format!("{name} to hold the VIP"), WAIT_TIMEOUT, || {
             holder(node).as_deref() == Some(name)
         })?;
         if subscriber.is_none() {
@@ -296,7 +300,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
         // Its keepalive of a minute would come too late.
         lab.wait_for(
             &format!("the subscriber to get a message through {name}"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || {
                 mqtt("mosquitto_pub").args(["-m", name]).succeed().is_ok()
                     && fs::read_to_string(&received).is_ok_and(|messages| messages.contains(name))

@@ -13,7 +13,7 @@ use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, sum};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
@@ -46,11 +46,11 @@ backend = [{ name = 'web1', address = '192.168.56.11:53' }]
 
 /// Starts two nodes, and waits until the backup has checked all services.
 fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::post(sandbox)
-        .config(ConfigSource::Text([POST, SERVICES].concat()))
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text([DEFAULT_CONFIG, SERVICES].concat()))
         .start()?;
     let ha2 = lab.node("ha2")?;
-    lab.wait_for("three path checks", PATIENCE, || {
+    lab.wait_for("three path checks", WAIT_TIMEOUT, || {
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 2.5)
     })?;
     await_none(&lab, &["ha1", "ha2"])?;
@@ -64,7 +64,7 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     let ha2 = scene.node("ha2")?;
     scene
         .lab
-        .wait_for("`explain` to show the check", PATIENCE, || {
+        .wait_for("`explain` to show the check", WAIT_TIMEOUT, || {
             ha2.command()
                 .args(["explain", "vi_1"])
                 .succeed()
@@ -72,7 +72,7 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
         })?;
     let ha1 = scene.lab.machine("ha1")?;
     guide::run(ha1, guide::block(GUIDE, "Close port 80", "sh"))?;
-    scene.await_holder("ha2", PATIENCE)?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
     for node in ["ha1", "ha2"] {
         await_problem(
             &scene.lab,
@@ -139,7 +139,7 @@ fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: S
     };
     scene
         .lab
-        .wait_for("a status that is well", PATIENCE, is_well)?;
+        .wait_for("a status that is well", WAIT_TIMEOUT, is_well)?;
     assert_eq!(holds()?, before);
     Ok(())
 }
@@ -254,8 +254,8 @@ fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(
 ) -> Outcome {
     let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
-    let lab = scene::post(sandbox)
-        .config(ConfigSource::Text([POST, service].concat()))
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text([DEFAULT_CONFIG, service].concat()))
         .start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;
@@ -304,9 +304,11 @@ fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Out
     let mut client = lab.client(ClientPlan {
         target: (VIP, 81).into(),
         interval,
-        timeout: PATIENCE,
+        timeout: WAIT_TIMEOUT,
     })?;
-    lab.wait_for("ten answers", PATIENCE, || client.total().answered() >= 10)?;
+    lab.wait_for("ten answers", WAIT_TIMEOUT, || {
+        client.total().answered() >= 10
+    })?;
     client.finish();
     let backends: Vec<_> = client
         .exchanges(began)
@@ -327,11 +329,11 @@ fn no_counter_and_no_order_of_backends_shows_the_checks(sandbox: Sandbox) -> Out
         }
     }
     let counted = || sum(&lab.nodes()[0], "chinthe_service_connections_total", &[]).ok();
-    Ok(
-        lab.wait_for("the client's connections to be counted", PATIENCE, || {
-            counted() == Some(client.total().answered() as f64)
-        })?,
-    )
+    Ok(lab.wait_for(
+        "the client's connections to be counted",
+        WAIT_TIMEOUT,
+        || counted() == Some(client.total().answered() as f64),
+    )?)
 }
 
 fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(
@@ -347,7 +349,7 @@ fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(
     assert_eq!(hung.len(), 4);
     hung.iter()
         .try_for_each(|process| kill_process(*process, Signal::STOP))?;
-    lab.wait_for("new processes", PATIENCE, || {
+    lab.wait_for("new processes", WAIT_TIMEOUT, || {
         processes().all(|ids| matches!(ids[..], [id] if !hung.contains(&id)))
     })?;
     await_none(&lab, &["ha1", "ha2"])

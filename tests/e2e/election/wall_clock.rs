@@ -12,7 +12,7 @@ use chinthe_lab::{LabError, Machine, Node, Sandbox, holds_within};
 use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, PATIENCE, Scene, backend, sum, transitions};
+use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, backend, sum, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_step_of_an_hour_in_either_direction_moves_nothing),
@@ -35,7 +35,7 @@ fn set(machine: &Machine, ahead: i32) -> Result<(), LabError> {
         doing: "set a wall clock".into(),
         source,
     };
-    let file = machine.run_folder().join(FILE);
+    let file = machine.run_directory().join(FILE);
     // By renaming, so that the daemon never reads an empty file.
     let fresh = file.with_extension("new");
     fs::write(&fresh, format!("{ahead:+}\n"))
@@ -59,8 +59,9 @@ fn ahead(node: &Node, peer: &str) -> Result<f64, LabError> {
 
 /// The path of Debian's `libfaketime` for programs with threads.
 pub(crate) fn library() -> Option<String> {
-    let folders = fs::read_dir("/usr/lib").ok()?.flatten();
-    let mut files = folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
+    let directories = fs::read_dir("/usr/lib").ok()?.flatten();
+    let mut files =
+        directories.map(|directory| directory.path().join("faketime/libfaketimeMT.so.1"));
     files
         .find(|file| file.exists())
         .map(|file| file.to_string_lossy().into_owned())
@@ -75,7 +76,7 @@ fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Scene>, Box<dyn Err
         println!("skipped: libfaketime is missing; `apt-get install faketime` has it");
         return Ok(None);
     };
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .environment("LD_PRELOAD", &library)
         .environment("FAKETIME_DONT_FAKE_MONOTONIC", "1")
         .environment("FAKETIME_NO_CACHE", "1")
@@ -104,7 +105,7 @@ fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) 
             .flat_map(|state| scene.lab.nodes().iter().map(move |n| (state, n)))
         {
             let what = format!("web1 to be {state} on {}", node.name());
-            scene.lab.wait_for(&what, PATIENCE, || {
+            scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
                 backend(node, "web1").is_ok_and(|web1| web1["admin"] == **state)
             })?;
         }
@@ -135,9 +136,11 @@ fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outc
             let node = scene.node(node)?;
             let stepped =
                 || ahead(node, peer).is_ok_and(|seconds| (seconds - f64::from(set)).abs() < ABOUT);
-            scene
-                .lab
-                .wait_for("the clock to be seen to have stepped", PATIENCE, stepped)?;
+            scene.lab.wait_for(
+                "the clock to be seen to have stepped",
+                WAIT_TIMEOUT,
+                stepped,
+            )?;
         }
         holds_within(A_WHILE, || false);
         // All nodes still know each other and the holder.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, PROGRAMS};
 use crate::support::harness::{self, Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE, POST, Scene, backend};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_failover_shows_within_a_second).heavy(),
@@ -30,7 +30,7 @@ const TOKEN: &str = "0123456789abcdef-of-the-page";
 /// The page of ha2.
 const PAGE: &str = "http://192.168.56.22:7781/";
 
-/// The environment variable with the folder for screenshots. Without it there are none.
+/// The environment variable with the directory for screenshots. Without it there are none.
 const PICTURES: &str = "CHINTHE_PICTURES";
 
 /// The holder of the VIP on the page, in JavaScript.
@@ -46,7 +46,7 @@ pub(crate) fn is_installed() -> bool {
 
 /// Two nodes with a token, and a browser that shows the page of ha2.
 fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
-    let lab = scene::post(sandbox).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let token = lab.logs().with_file_name("token");
     fs::write(&token, format!("{TOKEN}\n"))?;
     fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
@@ -55,7 +55,7 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
         token.display()
     );
     for node in lab.nodes() {
-        fs::write(node.config(), POST.replacen("[[vip]]", &admin, 1))?;
+        fs::write(node.config(), DEFAULT_CONFIG.replacen("[[vip]]", &admin, 1))?;
         node.start()?;
     }
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
@@ -176,7 +176,7 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
 
     drain(TOKEN)?;
     browser.wait_for("the answer", &format!("{result} === 'myweb/web1: drain.'"))?;
-    scene.lab.wait_for("the override", PATIENCE, || {
+    scene.lab.wait_for("the override", WAIT_TIMEOUT, || {
         backend(ha2, "web1").is_ok_and(|b| b["admin"] == "drain")
     })?;
     browser.wait_for(
@@ -311,21 +311,21 @@ fn assert_nothing_is_cut_off(browser: &Browser) -> Outcome {
 
 /// Takes screenshots with the buttons for operators.
 fn take_operator_pictures(browser: &Browser, button: &str) -> Outcome {
-    let Ok(folder) = env::var(PICTURES) else {
+    let Ok(directory) = env::var(PICTURES) else {
         return Ok(());
     };
-    browser.screenshot(&Path::new(&folder).join("page-operator.png"))?;
+    browser.screenshot(&Path::new(&directory).join("page-operator.png"))?;
     browser.click(button)?;
-    browser.screenshot(&Path::new(&folder).join("page-move.png"))?;
+    browser.screenshot(&Path::new(&directory).join("page-move.png"))?;
     browser.click("#confirm-no")
 }
 
 /// Takes the screenshots of the guide.
 fn take_pictures(browser: &Browser) -> Outcome {
-    let Ok(folder) = env::var(PICTURES) else {
+    let Ok(directory) = env::var(PICTURES) else {
         return Ok(());
     };
-    let folder = Path::new(&folder);
+    let directory = Path::new(&directory);
     // The plots need some data.
     browser.wait(Duration::from_secs(30))?;
     let take = |scheme: &str, width: u32, height: u32, mobile: bool| -> Outcome {
@@ -338,7 +338,7 @@ fn take_pictures(browser: &Browser) -> Outcome {
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile });
         browser.devtools("Emulation.setDeviceMetricsOverride", &metrics)?;
         let device = if mobile { "phone" } else { "desk" };
-        browser.screenshot(&folder.join(format!("page-{scheme}-{device}.png")))
+        browser.screenshot(&directory.join(format!("page-{scheme}-{device}.png")))
     };
     take("light", 1180, 780, false)?;
     take("dark", 1180, 780, false)?;

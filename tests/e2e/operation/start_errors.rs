@@ -13,7 +13,7 @@ use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, has_vip};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_is_not_there),
@@ -36,7 +36,10 @@ const HOST: i32 = 2;
 
 /// A lab without running daemons.
 fn start(sandbox: Sandbox) -> Result<Lab, chinthe_lab::LabError> {
-    scene::post(sandbox).nodes(1).without_daemons().start()
+    scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()
 }
 
 /// Runs `chinthe run` on ha1. It must end with `status` and an error with a hint that contains all
@@ -55,9 +58,9 @@ fn assert_refused(
             .arg(ha1.config());
         arrange(command);
     })?;
-    let exit = ha1.wait_exit(PATIENCE)?;
+    let exit = ha1.wait_exit(WAIT_TIMEOUT)?;
     // The log ends when both daemon and guard have ended.
-    lab.wait_for("all its processes to end", PATIENCE, || {
+    lab.wait_for("all its processes to end", WAIT_TIMEOUT, || {
         ended(lab).is_ok_and(|now| now > ends)
     })?;
     let text = ha1.log_text();
@@ -73,7 +76,7 @@ fn assert_refused(
     assert!(!said.contains("panicked"), "{said}");
     assert!(!has_vip(ha1.machine()), "{said}");
     assert!(
-        !ha1.machine().run_folder().join("admin.sock").exists(),
+        !ha1.machine().run_directory().join("admin.sock").exists(),
         "{said}"
     );
     Ok(())
@@ -85,10 +88,10 @@ fn ended(lab: &Lab) -> Result<usize, chinthe_lab::LabError> {
 
 /// Changes the configuration of ha1.
 fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
-    assert!(POST.contains(from), "{from}");
+    assert!(DEFAULT_CONFIG.contains(from), "{from}");
     Ok(fs::write(
         lab.node("ha1")?.config(),
-        POST.replace(from, to),
+        DEFAULT_CONFIG.replace(from, to),
     )?)
 }
 
@@ -117,14 +120,14 @@ fn a_duplicate_name(sandbox: Sandbox) -> Outcome {
 
 fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    let folder = lab
+    let directory = lab
         .node("ha1")?
         .config()
         .parent()
         .map(Path::to_owned)
-        .ok_or("it is in a folder")?;
+        .ok_or("it is in a directory")?;
     let secret = |name: &str, mode: u32, text: &str| -> io::Result<PathBuf> {
-        let path = folder.join(name);
+        let path = directory.join(name);
         let mut file = fs::OpenOptions::new()
             .create_new(true)
             .write(true)
@@ -133,12 +136,12 @@ fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -
         io::Write::write_all(&mut file, text.as_bytes())?;
         Ok(path)
     };
-    let directory = folder.join("directory");
-    fs::DirBuilder::new().mode(0o700).create(&directory)?;
+    let subdirectory = directory.join("directory");
+    fs::DirBuilder::new().mode(0o700).create(&subdirectory)?;
     let long = "0123456789abcdef0123456789abcdef";
     for (path, words) in [
-        (folder.join("nowhere"), &["nowhere", "can't read"][..]),
-        (directory, &["directory", "can't read"]),
+        (directory.join("nowhere"), &["nowhere", "can't read"][..]),
+        (subdirectory, &["directory", "can't read"]),
         (secret("open", 0o640, long)?, &["open", "640", "chmod 600"]),
         (
             secret("short", 0o600, "\n  0123456789abcdef0123456789abcde \n\n")?,
@@ -202,7 +205,7 @@ fn an_address_that_has_not_arrived_yet(sandbox: Sandbox) -> Outcome {
     );
     ha1.machine().add_address(ha1.machine().address(), 24)?;
     ha1.start()?;
-    lab.wait_for("the VIP", PATIENCE, || has_vip(ha1.machine()))?;
+    lab.wait_for("the VIP", WAIT_TIMEOUT, || has_vip(ha1.machine()))?;
     Ok(())
 }
 
@@ -223,7 +226,7 @@ fn a_vip_that_was_left_behind_is_not_the_address_of_the_node(sandbox: Sandbox) -
         "node.started node=\"ha1\" version=\"{}\" cluster=\"myweb\" address=\"{address}\"",
         env!("CARGO_PKG_VERSION")
     );
-    lab.wait_for("ha1 to start with its own address", PATIENCE, || {
+    lab.wait_for("ha1 to start with its own address", WAIT_TIMEOUT, || {
         ha1.log_text().contains(&started)
     })?;
     Ok(())
@@ -262,7 +265,7 @@ fn a_port_in_use(sandbox: Sandbox) -> Outcome {
     // With free ports the daemon starts.
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
-    lab.wait_for("an answer", PATIENCE, || ha1.status().is_ok())?;
+    lab.wait_for("an answer", WAIT_TIMEOUT, || ha1.status().is_ok())?;
     Ok(())
 }
 
@@ -283,7 +286,9 @@ fn a_second_daemon_on_one_machine(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || has_vip(ha1.machine()))?;
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+        has_vip(ha1.machine())
+    })?;
     let said = ha1
         .command()
         .args(["run", "--node", "ha1", "--config"])

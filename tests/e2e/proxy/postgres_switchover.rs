@@ -14,7 +14,7 @@ use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, PATIENCE};
+use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =
@@ -69,13 +69,13 @@ struct Server<'a> {
 impl<'a> Server<'a> {
     /// Also starts the endpoint that reports the role.
     fn new(machine: &'a Machine, programs: &Path) -> Result<Self, Box<dyn Error>> {
-        let folder = machine.run_folder().join("postgres");
-        fs::create_dir(&folder)?;
+        let directory = machine.run_directory().join("postgres");
+        fs::create_dir(&directory)?;
         Command::new("chown")
             .arg("postgres")
-            .arg(&folder)
+            .arg(&directory)
             .succeed()?;
-        let data = folder.join("data");
+        let data = directory.join("data");
         let listener = machine
             .namespace()
             .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8008)))?;
@@ -96,7 +96,7 @@ impl<'a> Server<'a> {
     fn program(&self, name: &str) -> Command {
         let mut command = as_postgres(self.machine, &self.programs.join(name));
         command
-            .current_dir(self.machine.run_folder())
+            .current_dir(self.machine.run_directory())
             .env("PGDATA", &self.data);
         command
     }
@@ -142,11 +142,11 @@ impl<'a> Server<'a> {
     fn start(&self, lab: &Lab, role: &str) -> Outcome {
         run(
             &mut self.program("postgres"),
-            &self.machine.run_folder().join("postgres.log"),
+            &self.machine.run_directory().join("postgres.log"),
         )?;
         Ok(lab.wait_for(
             &format!("{} to be {role}", self.machine.name()),
-            PATIENCE,
+            WAIT_TIMEOUT,
             || has_role(&self.data, role),
         )?)
     }
@@ -241,7 +241,7 @@ fn open_session(client: &Machine) -> Result<TcpStream, Box<dyn Error>> {
     let mut session = client
         .namespace()
         .within(move || TcpStream::connect(service))?;
-    session.set_read_timeout(Some(PATIENCE))?;
+    session.set_read_timeout(Some(WAIT_TIMEOUT))?;
     session.write_all(b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0")?;
     // The server's first message accepts the user.
     let mut accepted = [0; 9];
@@ -281,13 +281,13 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
         };
         is_up(0, primary) && !is_up(0, 1 - primary) && is_up(1, 1 - primary) && !is_up(1, primary)
     };
-    lab.wait_for("pg1 to be the primary", PATIENCE, || is_served(0))?;
+    lab.wait_for("pg1 to be the primary", WAIT_TIMEOUT, || is_served(0))?;
 
     let client = lab.machine("client")?;
     let mut session = open_session(client)?;
-    let log = client.run_folder().join("writes.log");
+    let log = client.run_directory().join("writes.log");
     let mut writer = run(client.command("bash").args(["-c", WRITER]), &log)?;
-    lab.wait_for("some writes", PATIENCE, || {
+    lab.wait_for("some writes", WAIT_TIMEOUT, || {
         pg1.numbers().is_ok_and(|numbers| numbers.len() > 5)
     })?;
 
@@ -299,9 +299,9 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
     pg2.program("pg_ctl").arg("promote").succeed()?;
     pg1.follow(&pg2)?;
     pg1.start(&lab, "replica")?;
-    lab.wait_for("pg2 to be the primary", PATIENCE, || is_served(1))?;
+    lab.wait_for("pg2 to be the primary", WAIT_TIMEOUT, || is_served(1))?;
     let before = pg2.numbers()?.len();
-    lab.wait_for("more writes", PATIENCE, || {
+    lab.wait_for("more writes", WAIT_TIMEOUT, || {
         pg2.numbers()
             .is_ok_and(|numbers| numbers.len() > before + 5)
     })?;

@@ -11,7 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, POST, Scene, is_ready};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
@@ -94,7 +94,7 @@ fn assert_confined(process: Pid) -> Outcome {
 }
 
 fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::post(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let forwarder = scene.node("ha1")?.forwarder()?;
     assert!(
         capabilities(forwarder)?
@@ -122,11 +122,13 @@ fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
             .and_then(Node::forwarder)
             .is_ok_and(|other| other != forwarder)
     };
-    scene.lab.wait_for("another forwarder", PATIENCE, is_new)?;
+    scene
+        .lab
+        .wait_for("another forwarder", WAIT_TIMEOUT, is_new)?;
     let since = Instant::now();
     scene
         .lab
-        .wait_for("the client to be served", PATIENCE, || {
+        .wait_for("the client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(since)
         })?;
     assert_eq!(scene.client.tally(began).failed(), 0);
@@ -142,8 +144,8 @@ fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Out
     } else {
         "user = 'root'"
     };
-    let config = ConfigSource::Text(format!("{user}\n{POST}"));
-    let scene = Scene::of(scene::post(sandbox).nodes(1).config(config))?;
+    let config = ConfigSource::Text(format!("{user}\n{DEFAULT_CONFIG}"));
+    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
     let ha1 = scene.node("ha1")?;
     let mut reader = ha1.machine().command("setpriv");
     reader.args([
@@ -165,7 +167,7 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
     let ha1 = scene.node("ha1")?;
     fs::write(
         ha1.config(),
-        POST.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""),
+        DEFAULT_CONFIG.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""),
     )?;
     fs::set_permissions(
         ha1.config(),
@@ -185,20 +187,23 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
     };
     Ok(scene
         .lab
-        .wait_for("port 81 to be open", PATIENCE, connect)?)
+        .wait_for("port 81 to be open", WAIT_TIMEOUT, connect)?)
 }
 
 fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
     const NOBODY: u32 = 65534;
-    let theirs = sandbox.folder().join("theirs");
-    let private = sandbox.folder().join("private");
+    let theirs = sandbox.directory().join("theirs");
+    let private = sandbox.directory().join("private");
     fs::create_dir(&theirs)?;
     fs::DirBuilder::new().mode(0o700).create(&private)?;
     if chown(&theirs, Some(NOBODY), None).is_err() {
-        println!("skipped: only root can give a folder to another user");
+        println!("skipped: only root can give a directory to another user");
         return Ok(());
     }
-    let lab = scene::post(sandbox).nodes(1).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     fs::copy(ha1.secret(), theirs.join("secret"))?;
     fs::copy(ha1.secret(), private.join("file"))?;
@@ -209,7 +214,7 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
             .args(["run", "--node", "ha1", "--config"])
             .arg(ha1.config());
     })?;
-    lab.wait_for("ha1 to be ready", PATIENCE, || is_ready(ha1))?;
+    lab.wait_for("ha1 to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     let assert_refused = |command: &str| -> Outcome {
         let output = ha1.command().arg(command).output()?;
         assert_eq!(output.status.code(), Some(1), "{output:?}");
@@ -226,11 +231,14 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
         "socket = '{}/link/new/admin.sock'",
     ] {
         let option = option.replace("{}", &theirs.to_string_lossy());
-        fs::write(ha1.config(), format!("{POST}\n[admin]\n{option}\n"))?;
+        fs::write(
+            ha1.config(),
+            format!("{DEFAULT_CONFIG}\n[admin]\n{option}\n"),
+        )?;
         assert_refused("upgrade")?;
     }
     symlink(
-        ha1.machine().run_folder().join("admin.sock"),
+        ha1.machine().run_directory().join("admin.sock"),
         theirs.join("admin.sock"),
     )?;
     let refusal = ha1
@@ -248,10 +256,11 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
 }
 
 fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
-    let file =
-        |access: &str| format!("{POST}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n");
+    let file = |access: &str| {
+        format!("{DEFAULT_CONFIG}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n")
+    };
     let scene = Scene::of(
-        scene::post(sandbox)
+        scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Text(file("read"))),
     )?;
@@ -305,12 +314,12 @@ fn a_killed_daemon_is_replaced(sandbox: Sandbox) -> Outcome {
     let launcher = ha1.launcher()?;
     let daemon = ha1.daemon()?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
-    scene.lab.wait_for("another daemon", PATIENCE, || {
+    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
         ha1.daemon().is_ok_and(|other| other != daemon)
     })?;
     scene
         .lab
-        .wait_for("it to be ready", PATIENCE, || is_ready(ha1))?;
+        .wait_for("it to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
     assert_eq!(ha1.launcher()?, launcher);
     Ok(scene.await_home()?)
 }
