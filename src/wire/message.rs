@@ -387,9 +387,14 @@ mod tests {
         assert_eq!(decode(&encode(&message)), Ok(message));
     }
 
-    /// That version reads a message of this one if the new bytes only follow the old ones.
     #[test]
     fn the_stored_messages_are_read_and_written() {
+        assert_read_and_written(include_str!("../../tests/versions/0.3.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.4.0/messages.txt"));
+    }
+
+    /// An earlier version reads a message of this one if the new bytes only follow the old ones.
+    fn assert_read_and_written(stored: &str) {
         let hex = |message: &Message| {
             encode(message)
                 .iter()
@@ -397,7 +402,6 @@ mod tests {
                 .collect()
         };
         let present: Vec<String> = examples().iter().map(hex).collect();
-        let stored = include_str!("../../tests/versions/0.3.0/messages.txt");
         assert!(!stored.is_empty() && stored.lines().count() <= present.len());
         for ((old, new), message) in stored.lines().zip(&present).zip(examples()) {
             assert!(
