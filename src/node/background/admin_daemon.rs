@@ -194,7 +194,7 @@ impl Daemon for AdminDaemon {
     }
 }
 
-/// Lists at most `ConnectionList::MAX` of the `open` connections, oldest first, with the names of
+/// Lists at most `ProxyConnections::MAX` of the `open` connections, oldest first, with the names of
 /// their services and backends.
 fn connection_list(
     mut open: impl Iterator<Item = OpenConnection>,
