@@ -15,9 +15,9 @@ use chinthe_report::status::{Candidate, Status, Vip};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit if the node does not answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// An obstacle can end within this time, because an earlier command is still on its way to the
+/// A move that looks blocked can become possible within this time, because an earlier command is still on its way to the
 /// nodes.
-const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(3);
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause between two requests grows from the first value to the second one.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 
@@ -38,7 +38,7 @@ pub(super) enum Goal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Delay {
     /// Waiting is unlikely to help.
-    is_obstacle: bool,
+    is_blocked: bool,
     text: String,
 }
 
@@ -53,13 +53,13 @@ impl Goal {
             let delay = match &status {
                 Ok(status) => self.delay(before, status),
                 Err(error) => Some(Delay {
-                    is_obstacle: false,
+                    is_blocked: false,
                     text: error.to_string(),
                 }),
             };
             let waited = began.elapsed();
             let timeout = |delay: &Delay| match &status {
-                Ok(_) if delay.is_obstacle => OBSTACLE_TIMEOUT,
+                Ok(_) if delay.is_blocked => BLOCKED_TIMEOUT,
                 Ok(_) => TIMEOUT,
                 Err(_) => ANSWER_TIMEOUT,
             };
@@ -75,10 +75,10 @@ impl Goal {
         }
     }
 
-    /// After the end of an override the normal rules apply, so an obstacle is no error.
-    fn report(&self, Delay { is_obstacle, text }: &Delay) -> Result<(), ErrorReport> {
+    /// After the end of an override the normal rules apply, so a blocked move is no error.
+    fn report(&self, Delay { is_blocked, text }: &Delay) -> Result<(), ErrorReport> {
         let hint = match self {
-            Self::Ready(_) | Self::Home(_) if *is_obstacle => {
+            Self::Ready(_) | Self::Home(_) if *is_blocked => {
                 return print_report(&format!("note: {text}\n"));
             }
             Self::Ready(_) | Self::Home(_) => {
@@ -96,7 +96,7 @@ impl Goal {
         Err(Failure::new(text, hint).into())
     }
 
-    /// `None` if the goal is reached. An obstacle counts only when all other VIPs have moved.
+    /// `None` if the goal is reached. A blocked VIP counts only when all other VIPs have moved.
     fn delay(&self, before: &Status, status: &Status) -> Option<Delay> {
         let leader = |name: &str| {
             status
@@ -124,7 +124,7 @@ impl Goal {
             Self::Home(name) if is_in_group(vip, name) => delay_of_home(vip),
             Self::Ready(_) | Self::Moved { .. } | Self::Home(_) => None,
         });
-        delays.min_by_key(|delay| delay.is_obstacle)
+        delays.min_by_key(|delay| delay.is_blocked)
     }
 }
 
@@ -190,7 +190,7 @@ fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     // While the node is a candidate, it has not received the override.
     if vip.holder.as_deref() == Some(node) || candidate(vip, node).is_some_and(|own| own.eligible) {
         return Some(Delay {
-            is_obstacle: false,
+            is_blocked: false,
             text: format!("`{node}` has not given up `{name}`"),
         });
     }
@@ -200,7 +200,7 @@ fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
 fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
     let target = candidate(vip, node);
     (vip.holder.as_deref() != Some(node)).then(|| Delay {
-        is_obstacle: target.is_none_or(|target| !target.eligible),
+        is_blocked: target.is_none_or(|target| !target.eligible),
         text: format!(
             "`{}` has not moved to `{node}`: {}",
             vip.name,
@@ -247,7 +247,7 @@ fn not_returned(vip: &Vip, node: &Candidate) -> Delay {
         reason(node)
     );
     Delay {
-        is_obstacle: !takes_over(node),
+        is_blocked: !takes_over(node),
         text,
     }
 }
@@ -259,7 +259,7 @@ fn without_holder(vip: &Vip) -> Delay {
         .map(|node| format!("`{}`: {}", node.node, reason(node)))
         .collect();
     Delay {
-        is_obstacle: !vip.candidates.iter().any(|node| node.eligible),
+        is_blocked: !vip.candidates.iter().any(|node| node.eligible),
         text: format!("no node holds `{}`\n  {}", vip.name, reasons.join("\n  ")),
     }
 }
@@ -360,32 +360,31 @@ mod tests {
             (&drained, "Hc", "-H", "done"),
             (&drained, "Hc Hc Hc", "-H -H -c", "waits"),
             (&drained, "H- H- Hc", "-- -- -c", "waits"),
-            (&drained, "H- H- Hc", "-- -- -H", "obstacle"),
+            (&drained, "H- H- Hc", "-- -- -H", "blocked"),
             (&drained, "cH", "cH", "waits"),
             (&drained, "cH -- --", "-H -- --", "done"),
             (&moved, "Hc Hc Hc", "Hc cH Hc", "waits"),
             (&moved, "Hc Hc Hc", "cH cc Hc", "waits"),
             (&moved, "Hc Hc Hc", "cH cH Hc", "done"),
-            (&moved, "H- H-", "H- H-", "obstacle"),
-            (&moved, "H H", "H H", "obstacle"),
+            (&moved, "H- H-", "H- H-", "blocked"),
+            (&moved, "H H", "H H", "blocked"),
             (&home, "cH cH", "Hc tH", "waits"),
             (&home, "cH cH", "Hc cc", "waits"),
             (&home, "cH cH cH", "Hc Hc cH", "done"),
             (&home, "-H -H", "-H -H", "done"),
-            (&home, "cH cH", "cH cH", "obstacle"),
-            (&ready, "-H", "-H", "obstacle"),
+            (&home, "cH cH", "cH cH", "blocked"),
+            (&ready, "-H", "-H", "blocked"),
             (&ready, "-H", "tH", "waits"),
             (&ready, "-H", "Hc", "done"),
             (&Goal::Ready("ha2".into()), "H-", "Hc", "done"),
         ] {
             let delay = goal.delay(&status(before), &status(now));
-            let found = delay.map_or("done", |delay| {
-                if delay.is_obstacle {
-                    "obstacle"
-                } else {
-                    "waits"
-                }
-            });
+            let found = delay.map_or(
+                "done",
+                |delay| {
+                    if delay.is_blocked { "blocked" } else { "waits" }
+                },
+            );
             assert_eq!(found, expected, "{goal:?}: {before} -> {now}");
         }
     }

@@ -161,7 +161,7 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
         return Ok(false);
     };
     driver.check_can_change()?;
-    let obstacle = if driver.health.notify.is_running() {
+    let reason_to_wait = if driver.health.notify.is_running() {
         Failure::new(
             "a command of `notify` still runs",
             "try again when it has ended",
@@ -199,7 +199,7 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
     if now < deadline {
         Ok(false)
     } else {
-        Err(obstacle.into())
+        Err(reason_to_wait.into())
     }
 }
 
