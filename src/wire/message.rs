@@ -220,8 +220,8 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, Findings, Grant, Incarnation, LastSeen, PortId, RequestedAddress, Resignation,
-        VoteRequest, Voters,
+        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, PortId,
+        RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
     };
     use proptest::prelude::*;
 
@@ -367,6 +367,13 @@ mod tests {
                     [192, 0, 2, 2].into(),
                     [0x2001, 0xdb8, 0, 0, 0, 0, 0, 3].into(),
                 ],
+            }),
+            Message::Connections(ConnectionList {
+                vip: VipId(2),
+                connections: vec![TcpConnection {
+                    server: ([192, 0, 2, 2].into(), 443),
+                    client: ([198, 51, 100, 7].into(), 50_000),
+                }],
             }),
         ]
     }
