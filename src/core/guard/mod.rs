@@ -64,7 +64,7 @@ pub enum GuardEvent {
     /// The interface of a VIP lacks one of its addresses.
     AddressMissing(usize),
     /// A VIP has to be announced again: its interface has another MAC address, or can now have more
-    /// of the VIP's addresses.
+    /// of the VIP's addresses, for example because IPv6 was switched on.
     InterfaceChanged(usize),
     /// Another machine has announced a VIP, or has answered a probe.
     Claimed(usize, Mac),

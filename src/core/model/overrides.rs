@@ -143,7 +143,7 @@ pub struct Override {
     pub expires_at: Option<Time>,
 }
 
-/// The maximum number of overrides is reached.
+/// The table of operator overrides, such as drains and moves, has no room for another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OverridesFull;
 

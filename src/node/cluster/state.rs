@@ -82,7 +82,8 @@ impl ClusterState {
         targets
     }
 
-    /// Stores new gossip values of the other members, and returns what follows from them.
+    /// Stores what the other members have published by gossip, such as health verdicts and operator
+    /// overrides. Returns the inputs for the core, and the members that have come or left.
     pub(crate) fn update(
         &mut self,
         directory: Directory,

@@ -521,7 +521,8 @@ impl Forwarding {
         Ok(())
     }
 
-    /// Takes over the socket that owns the spare nftables table from the old daemon.
+    /// In an upgrade, takes over the socket that owns the spare nftables table. That table is a copy
+    /// of the rules that survives `nft flush ruleset`, and the kernel removes it with its socket.
     pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         self.spare_owner = sockets
             .take(&Purpose::SpareOwner(Role::Forwarder))

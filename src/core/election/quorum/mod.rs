@@ -47,7 +47,8 @@ const LONGEST_RETRY: Duration = Duration::from_millis(20);
 const MAX_ADDRESSES: usize = 8192;
 
 /// The term in vote requests for addresses that a reload has added, and that are not part of a hold
-/// yet. It is so high that no resignation ends their votes.
+/// yet. When a holder releases a VIP, the voters withdraw their votes up to the term of that hold.
+/// This term is higher than any hold, so these votes stay.
 pub(crate) const NO_TERM: u32 = u32::MAX;
 
 /// One node's state in the majority vote: what it has promised to other nodes, and what they have

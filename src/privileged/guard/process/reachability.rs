@@ -216,9 +216,9 @@ struct Reachability {
     known: Vec<Neighbour>,
     /// The machine that the guard asks in each round, and reports.
     chosen: Option<IpAddr>,
-    /// How many rounds in a row the chosen machine was silent.
+    /// How many probes in a row the chosen neighbour has left unanswered.
     chosen_silent: u32,
-    /// How many rounds in a row all machines were silent.
+    /// How many rounds of ARP or ND probes in a row no machine on this network has answered.
     silent: u32,
     /// The result that was last reported to the daemon.
     reported: Option<Answering>,
