@@ -18,9 +18,12 @@ use std::time::Duration;
 use crate::members::{MemberState, Members};
 use crate::model::{ConnectionList, Incarnation, MemberId, Time, VipId};
 
-/// A member's lists of connections are kept for this many of the intervals at which it sends them,
-/// so that one lost datagram loses no client.
-const KEPT_INTERVALS: u32 = 2;
+/// How long a member's lists of connections are kept: longer than the longest interval at which it
+/// sends them. At the usual interval each client is then in two lists, in case a datagram is lost.
+const LIFETIME: Duration = ConnectionList::LONG_INTERVAL.saturating_add(Duration::from_secs(2));
+
+/// The most lists that are kept of one member.
+const MAX_STORED: usize = 2 * ConnectionList::MAX_LISTS;
 
 /// How many SYN-ACKs each listed client gets, in case a packet is lost.
 const ATTEMPTS: u8 = 3;
@@ -64,7 +67,7 @@ impl WaitingClients {
             return;
         }
         let lists = self.lists.entry(from).or_default();
-        if lists.len() >= ConnectionList::MAX_LISTS * KEPT_INTERVALS as usize {
+        if lists.len() >= MAX_STORED {
             lists.pop_front();
         }
         lists.push_back(StoredList {
@@ -83,7 +86,7 @@ impl WaitingClients {
             let Some(member) = members.get(*id) else {
                 return false;
             };
-            let oldest = member.last_seen_at() - ConnectionList::INTERVAL * KEPT_INTERVALS;
+            let oldest = member.last_seen_at() - LIFETIME;
             lists.drain(..lists.partition_point(|stored| stored.received_at < oldest));
             !lists.is_empty() && member.state(now) != MemberState::Left
         });
@@ -214,7 +217,7 @@ mod tests {
             holder.receive(number, 1);
             assert!(holder.wait(HANG_TIMEOUT, false).is_empty());
             holder.advertise();
-            assert!(holder.wait(Duration::from_secs(1), true).is_empty());
+            assert!(holder.wait(Duration::from_secs(2), true).is_empty());
         }
         assert_eq!(holder.wait(HANG_TIMEOUT * 10, false), [3, 2, 3, 2, 3, 2]);
         assert_eq!(holder.clients.deadline, None);

@@ -75,6 +75,9 @@ impl ConnectionList {
     pub const MAX_LISTS: usize = 800;
     /// How often a node lists all its connections. It misses a connection that is younger.
     pub const INTERVAL: Duration = Duration::from_secs(4);
+    /// The interval of a node with thousands of connections. The kernel needs some microseconds to
+    /// list each socket.
+    pub const LONG_INTERVAL: Duration = Duration::from_secs(8);
 }
 
 /// The two ends of a TCP connection, each with its address and port.

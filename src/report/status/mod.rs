@@ -283,7 +283,7 @@ pub struct Vip {
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_ports: Vec<u16>,
     /// The open connections at `local_ports`, by the name of each node that has some. The nodes
-    /// count them every four seconds.
+    /// count them every 4 to 8 s.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_connections: BTreeMap<String, u64>,
     /// What the VIP tracks, with the effect on this node's priority.

@@ -265,7 +265,7 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
             (
                 "chinthe_vip_local_connections",
                 &vip.local_connections.get(node).copied().unwrap_or(0),
-                "This node's open connections at the VIP's `local_ports`, counted every four seconds.",
+                "This node's open connections at the VIP's `local_ports`, counted every 4 to 8 s.",
             ),
             (
                 "chinthe_vip_eligible",

@@ -28,6 +28,9 @@ const BURST_PAUSE: Duration = Duration::from_millis(40);
 const MAX_SEGMENTS: usize = 1500;
 const PERIOD: Duration = Duration::from_millis(100);
 
+/// A node with more lists, which is about 2,500 connections, makes them less often.
+const MANY_LISTS: usize = 40;
+
 /// This node's connections at its VIPs, from one read of the kernel's sockets.
 #[derive(Default)]
 struct Listing {
@@ -41,7 +44,9 @@ struct Listing {
 pub(super) struct WaitingClients {
     /// The thread that reads the sockets, because many connections take long.
     running: Option<JoinHandle<Listing>>,
-    list_at: Time,
+    /// When the last listing began, and how long after that the next one is due.
+    listed_at: Time,
+    interval: Duration,
     unreported: Vec<ConnectionList>,
     report_at: Time,
     /// The number of SYN-ACKs sent in the period that ends at `period_ends_at`.
@@ -53,7 +58,9 @@ impl WaitingClients {
     /// When [`maintain`](Self::maintain) is due.
     pub(super) fn deadline(&self) -> Option<Time> {
         if self.unreported.is_empty() {
-            self.running.is_none().then_some(self.list_at)
+            self.running
+                .is_none()
+                .then_some(self.listed_at + self.interval)
         } else {
             Some(self.report_at)
         }
@@ -66,7 +73,7 @@ impl WaitingClients {
             return;
         }
         if self.unreported.is_empty() {
-            self.list_at = now() + ConnectionList::INTERVAL;
+            self.listed_at = now();
             let present = vips.iter().filter(|vip| vip.has_hold() || vip.is_draining);
             let present: Vec<_> = present.map(|vip| vip.config.clone()).collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
@@ -85,6 +92,11 @@ impl WaitingClients {
     /// Never returns if it isn't running.
     pub(super) async fn await_listing(&mut self, reporter: &Reporter) {
         let listing = super::task_result(&mut self.running).await;
+        self.interval = if listing.lists.len() > MANY_LISTS {
+            ConnectionList::LONG_INTERVAL
+        } else {
+            ConnectionList::INTERVAL
+        };
         self.unreported = listing.lists;
         reporter.add(&Report::LocalConnections(listing.local_connections));
     }
