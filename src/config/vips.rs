@@ -125,7 +125,7 @@ impl Vip {
             leader: self.leader.as_deref().map(vip_id),
             has_notify: !self.notify.is_empty(),
             has_service: self.has_service,
-            has_local_ports: !self.local_ports.is_empty(),
+            local_ports: self.local_ports.iter().copied().collect(),
             drain_timeout: self.drain_timeout,
             is_all_active: self.active == Active::All,
             checks_spreading: self.checks_spreading,

@@ -445,7 +445,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         is_all_active: common.is_all_active,
         checks_spreading: false,
         has_service: true,
-        has_local_ports: false,
+        local_ports: Vec::new(),
         is_routed: false,
     };
     let check = |check: usize| CheckSettings {

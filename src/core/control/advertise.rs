@@ -342,7 +342,7 @@ mod tests {
                     is_all_active: false,
                     checks_spreading: false,
                     has_service: true,
-                    has_local_ports: false,
+                    local_ports: Vec::new(),
                     is_routed: false,
                     track: Vec::new(),
                 }],

@@ -7,6 +7,8 @@
 //! | could hold a VIP | the proxy's ports at the address of the next node, in the order of the ids |
 //! | is in the ring of a VIP that all serve, or of one with a route | each service through that VIP on the next node |
 //! | serves a VIP with a route together with others | each service through the router |
+//!
+//! With `active = "all"`, the last two rows include the VIP's `local_ports`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -81,13 +83,14 @@ impl PathPlan {
         };
         let in_rings = planner.in_rings();
         let covers_ports = in_rings.iter().any(|check| {
-            matches!(
+            let is_on_link = matches!(
                 check.path.way,
                 Way::Ring {
                     is_routed: false,
                     ..
                 }
-            )
+            );
+            is_on_link && check.path.service.is_some()
         });
         let to_next_node = if covers_ports {
             Vec::new()
@@ -126,6 +129,8 @@ pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
             .is_some()
             || !settings.is_forwarded && vips.iter().any(|vip| vip.settings().is_all_active)
     });
+    let is_measurable =
+        is_measurable || vips.iter().any(|vip| vip.settings().spreads_local_ports());
     OwnRole {
         me: context.me,
         is_eligible: vips.iter().any(|vip| vip.state() != VipState::Initialize),
@@ -199,7 +204,7 @@ impl Planner<'_> {
                         checks.push(Check {
                             backends,
                             interval,
-                            ..check(way, service, address, source)
+                            ..check(way, Some(service), address, source)
                         });
                     }
                 }
@@ -286,6 +291,13 @@ impl Planner<'_> {
                 .into_iter()
                 .chain(is_announced.then_some(Way::Router { vip: id }))
             {
+                for address in vip.settings().checked_local_ports() {
+                    let source = self.own_source(address, Some(way) != next);
+                    checks.extend(source.map(|source| Check {
+                        interval: IDLE_INTERVAL,
+                        ..check(way, None, address, source)
+                    }));
+                }
                 for (service, settings) in
                     checked_services(self.context).filter(|(_, settings)| !settings.is_forwarded)
                 {
@@ -293,7 +305,7 @@ impl Planner<'_> {
                         |address| {
                             Some(check(
                                 way,
-                                service,
+                                Some(service),
                                 address,
                                 self.own_source(address, Some(way) != next)?,
                             ))
@@ -343,7 +355,12 @@ impl Planner<'_> {
                 addresses_at(next.address(), &settings.listeners).take(PORTS_PER_SERVICE);
             addresses.map(move |address| Check {
                 interval,
-                ..check(Way::Node { member, round }, service, address, Source::Any)
+                ..check(
+                    Way::Node { member, round },
+                    Some(service),
+                    address,
+                    Source::Any,
+                )
             })
         });
         checks.collect()
@@ -384,7 +401,7 @@ impl Planner<'_> {
                 checks.extend(addresses.map(|address| {
                     let check = check(
                         Way::Backend { vip, source },
-                        service,
+                        Some(service),
                         address,
                         Source::Vip(source),
                     );
@@ -430,10 +447,10 @@ fn of_same_version(addresses: &BTreeSet<SocketAddr>, other: IpAddr) -> Vec<Socke
         .collect()
 }
 
-fn check(way: Way, service: &Service, address: SocketAddr, source: Source) -> Check {
+fn check(way: Way, service: Option<&Service>, address: SocketAddr, source: Source) -> Check {
     let path = Path {
         way,
-        service: service.id(),
+        service: service.map(Service::id),
         address,
     };
     Check {

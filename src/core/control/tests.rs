@@ -73,7 +73,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             is_all_active: false,
             checks_spreading: false,
             has_service: true,
-            has_local_ports: false,
+            local_ports: Vec::new(),
             is_routed: false,
             track,
         }],

@@ -188,9 +188,8 @@ pub struct VipSettings {
     pub has_notify: bool,
     /// A service listens on one of the VIP's addresses.
     pub has_service: bool,
-    /// The VIP has `local_ports`: ports of other programs on the host, which may serve on several
-    /// nodes at once.
-    pub has_local_ports: bool,
+    /// The TCP ports of local programs that may serve on several nodes at once.
+    pub local_ports: Vec<u16>,
     /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
     pub drain_timeout: Duration,
     /// All candidates serve clients: `active = "all"`.
@@ -203,9 +202,18 @@ pub struct VipSettings {
 }
 
 impl VipSettings {
+    pub(crate) fn has_local_ports(&self) -> bool {
+        !self.local_ports.is_empty()
+    }
+
+    /// Whether local programs get clients on all nodes.
+    pub(crate) fn spreads_local_ports(&self) -> bool {
+        self.is_all_active && self.has_local_ports()
+    }
+
     /// Whether any connections should continue on the old holder after a planned move.
     pub(crate) fn drains(&self) -> bool {
-        self.has_service || self.has_local_ports && !self.drain_timeout.is_zero()
+        self.has_service || self.has_local_ports() && !self.drain_timeout.is_zero()
     }
 }
 

@@ -12,7 +12,9 @@ use std::time::Duration;
 pub(crate) use self::results::OwnRole;
 pub use self::results::Paths;
 
-use crate::model::{FailureKind, Holder, MemberId, PathCheckSettings, PortId, ServiceId, VipId};
+use crate::model::{
+    FailureKind, Holder, MemberId, PathCheckSettings, PortId, ServiceId, VipId, VipSettings,
+};
 
 /// How many ports of a service the path checks connect to. A range can have thousands of ports, and
 /// only its first ones are checked.
@@ -28,8 +30,8 @@ pub(crate) const VIP_INTERVAL: Duration = Duration::from_millis(1200);
 pub struct Path {
     /// How the packets get to the destination.
     pub way: Way,
-    /// The service.
-    pub service: ServiceId,
+    /// The service, or `None` for one of the VIP's `local_ports`.
+    pub service: Option<ServiceId>,
     /// The destination.
     pub address: SocketAddr,
 }
@@ -48,6 +50,13 @@ impl Path {
         }
     }
 
+    /// Whether a failure counts only if another node has the port open. Otherwise a firewall may
+    /// admit only clients. The proxy could show that by its clients at a VIP, but neither a node's own
+    /// address nor a local program has such evidence.
+    pub fn needs_comparison(&self) -> bool {
+        matches!(self.way, Way::Node { .. }) || self.service.is_none()
+    }
+
     /// The id of the checked port. For a check of a node's own address the id leaves that address
     /// out, so that the same port can be compared between nodes.
     fn port(&self) -> PortId {
@@ -57,7 +66,10 @@ impl Path {
         } else {
             self.address.ip()
         };
-        PortId::new(self.service, SocketAddr::new(ip, self.address.port()))
+        PortId::new(
+            self.service.unwrap_or_default(),
+            SocketAddr::new(ip, self.address.port()),
+        )
     }
 }
 
@@ -132,7 +144,7 @@ pub enum Outcome {
     Fails(FailureKind),
     /// The check fails, but doesn't count, because a firewall probably blocks only the check.
     /// Either real clients are served on that port, or the port is closed at every node's own
-    /// address.
+    /// address, or one of the `local_ports` is closed on every node.
     Blocked,
     /// Neither the address nor one of the backends behind it has answered. So the backends are at
     /// fault, and the path may work.
@@ -176,6 +188,19 @@ impl PathCheckSettings {
             first
                 .into_iter()
                 .flat_map(|ip| addresses_at(*ip, &self.listen).take(PORTS_PER_SERVICE))
+        })
+    }
+}
+
+impl VipSettings {
+    /// The checked `local_ports` on the first IPv4 and the first IPv6 address. Only a VIP with
+    /// `active = "all"` has some, because there a closed port on any node costs clients.
+    pub(crate) fn checked_local_ports(&self) -> impl Iterator<Item = SocketAddr> {
+        let first = |is_ipv4| self.addresses.iter().find(|ip| ip.is_ipv4() == is_ipv4);
+        let ips = [first(true), first(false)].into_iter().flatten();
+        ips.filter(|_| self.is_all_active).flat_map(|ip| {
+            let ports = self.local_ports.iter().take(PORTS_PER_SERVICE);
+            ports.map(|port| SocketAddr::new(*ip, *port))
         })
     }
 }

@@ -158,10 +158,10 @@ impl Paths {
         };
         for (path, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.fails()) {
             let port = path.port();
-            entry.is_blocked = if let Way::Node { member, .. } = path.way {
+            entry.is_blocked = if path.needs_comparison() {
                 let mut all = others()
                     .chain([(own.me, &self.abilities)])
-                    .filter(|(id, _)| *id != member);
+                    .filter(|(id, _)| Some(*id) != path.member());
                 !all.any(|(_, node)| {
                     !node.awaits_check
                         && node
@@ -247,7 +247,7 @@ impl Paths {
                 continue;
             };
             let is_own_address = matches!(path.way, Way::Node { .. });
-            if entry.fails() && !is_own_address && failed_checks.len() < MOST_FINDINGS {
+            if entry.fails() && !path.needs_comparison() && failed_checks.len() < MOST_FINDINGS {
                 failed_checks.push((member, path.port()));
             }
             // A routed VIP's ring uses a tunnel, which new clients don't need. So a failed check
@@ -259,7 +259,7 @@ impl Paths {
                 let (outcomes, closed) = by_member.entry(member).or_default();
                 outcomes.push((path.address.ip(), entry.outcome));
                 if entry.fails()
-                    && (is_own_address || !entry.is_blocked)
+                    && (path.needs_comparison() || !entry.is_blocked)
                     && closed.len() < MOST_FINDINGS
                 {
                     closed.insert(path.port());

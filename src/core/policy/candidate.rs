@@ -266,7 +266,7 @@ impl Candidate {
     /// clients before its program runs.
     pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
-        if !(vip.is_all_active && vip.has_local_ports) {
+        if !vip.spreads_local_ports() {
             return 0;
         }
         let failed = vip.track.iter().filter(|(tracked, weight)| {

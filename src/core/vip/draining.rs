@@ -105,7 +105,7 @@ impl Draining {
             _ if !has_failed_check(vip, context) => return None,
             // A tracked check has failed. Keep the connections at `local_ports`: the check may
             // recover, or another node may become able to take the VIP.
-            _ if vip.has_local_ports => vip.drain_timeout.max(RESET_TIME),
+            _ if vip.has_local_ports() => vip.drain_timeout.max(RESET_TIME),
             _ => RESET_TIME,
         };
         Some(Self {
@@ -225,7 +225,7 @@ impl Draining {
         let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
         let cuts_all = is_stopping || has_moved && !(ring_works && vip.drains());
         let is_late =
-            has_moved && (!vip.has_local_ports || now.since(self.since) >= vip.drain_timeout);
+            has_moved && (!vip.has_local_ports() || now.since(self.since) >= vip.drain_timeout);
         let cuts_services = cuts_all
             || self.services_cut_at.is_some()
             || if vip.has_service {
@@ -235,7 +235,7 @@ impl Draining {
             };
         // The reset of `local_ports` also covers the sockets that the proxy has closed with unsent
         // data. So without `local_ports` it waits until the services are cut.
-        let cuts_local_ports = cuts_all || is_late && (vip.has_local_ports || cuts_services);
+        let cuts_local_ports = cuts_all || is_late && (vip.has_local_ports() || cuts_services);
         for (cut_at, is_due) in [
             (&mut self.services_cut_at, cuts_services),
             (&mut self.local_ports_cut_at, cuts_local_ports),

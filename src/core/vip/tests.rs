@@ -60,7 +60,7 @@ impl TestNode {
             is_all_active: false,
             checks_spreading: false,
             has_service: true,
-            has_local_ports: false,
+            local_ports: Vec::new(),
             is_routed: false,
             track: Vec::new(),
         };

@@ -57,6 +57,9 @@ impl Paths {
             self.host_due = now + HOST_INTERVAL;
             let checked = config.services.iter().filter(|service| service.path_check);
             self.ports = checked.flat_map(ports).collect();
+            let local_ports = config.vips.iter().flat_map(|vip| &vip.local_ports);
+            self.ports
+                .extend(local_ports.map(|port| format!("{port}/tcp")));
             let is_table_full = self.full_table.is_some();
             inputs.push(Input::Host(Host {
                 is_table_full,
@@ -125,9 +128,9 @@ impl Paths {
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
         problems.extend(blocked.filter_map(|(path, _)| {
             Some(Problem::PathCheckBlocked {
-                service: core.service(path.service)?.name().into(),
+                service: checked_name(path, core)?,
                 address: path.address,
-                are_clients_seen: !matches!(path.way, Way::Node { .. }),
+                are_clients_seen: !path.needs_comparison(),
             })
         }));
         problems.extend(core.vips().iter().filter_map(|vip| {
@@ -192,11 +195,16 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
         delay,
         interval,
     } = check;
-    let transport = config
-        .services
-        .iter()
-        .find(|service| service.id == path.service)?
-        .transport;
+    let transport = match path.service {
+        Some(id) => {
+            config
+                .services
+                .iter()
+                .find(|service| service.id == id)?
+                .transport
+        }
+        None => config::Transport::Tcp,
+    };
     let source = match source {
         Source::Any => PathSource::Any,
         Source::Vip(address) => PathSource::Vip(address),
@@ -232,13 +240,22 @@ pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<ServiceId, bool> {
         .outcomes()
         .filter(|(_, outcome)| *outcome != Outcome::Impossible)
     {
-        if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
+        if let Some(service) = path.service
+            && matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
         {
-            *results.entry(path.service).or_insert(true) &=
+            *results.entry(service).or_insert(true) &=
                 matches!(outcome, Outcome::Works | Outcome::Blocked);
         }
     }
     results
+}
+
+/// The name by which a problem refers to the service or the local program behind a path.
+fn checked_name(path: &Path, core: &Core) -> Option<String> {
+    match path.service {
+        Some(id) => Some(core.service(id)?.name().into()),
+        None => Some("local_ports".into()),
+    }
 }
 
 fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
@@ -277,7 +294,7 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
         Way::Backend { source, .. } => CheckedPath::Backend { source },
     };
     Some(PathFault::Check {
-        service: core.service(checked.service)?.name().into(),
+        service: checked_name(checked, core)?,
         address: checked.address,
         path,
         error,
@@ -309,7 +326,10 @@ fn try_routes(core: &Core, config: &Config) -> Host {
             .iter()
             .flat_map(|service| service.frontends(&addresses))
             .map(|at| at.ip());
-        for ip in checked.collect::<BTreeSet<_>>() {
+        let of_programs = vip
+            .ips()
+            .filter(|_| vip.active == Active::All && !vip.local_ports.is_empty());
+        for ip in checked.chain(of_programs).collect::<BTreeSet<_>>() {
             let by_default_route = source_for(spread_check::foreign_address(ip));
             let has_default_route = by_default_route.is_some();
             default_routes

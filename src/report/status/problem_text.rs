@@ -164,9 +164,9 @@ impl Problem {
             } => of_node(
                 service,
                 format!(
-                    "`{node}` can't reach `{service}` at {address}, and the port is open at no other node's own address"
+                    "`{node}` can't reach `{service}` at {address}, and finds that port open on no other node either"
                 ),
-                "`sudo chinthe doctor` on that node prints the commands that open it; until then, a backup's port can't be checked before a failover",
+                "`sudo chinthe doctor` on that node prints the commands that open it; until then, the nodes can't check this port for each other",
             ),
             Self::ForwardingBlocked { service, chain } => of_node(
                 service,

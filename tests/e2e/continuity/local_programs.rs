@@ -11,7 +11,8 @@ use std::time::Duration;
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, TARGET_IPV6, holds_within};
 use socket2::{Domain, Socket, Type};
 
-use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::firewall::drop_packets;
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
@@ -28,6 +29,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end).rewrites_packets(),
     test_fn!(with_active_all_those_at_other_ports_stay_only_on_the_holder).rewrites_packets(),
     test_fn!(with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip).rewrites_packets(),
+    test_fn!(with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed)
+        .rewrites_packets(),
     test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
         .rewrites_packets(),
     test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
@@ -449,6 +452,35 @@ fn with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip(sandbox: Sa
     assert_continue(&open);
     assert_eq!(holder(ha2).as_deref(), Some("ha1"));
     Ok(())
+}
+
+fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let cluster = Cluster::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}"))?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
+    cluster.await_holder("ha1")?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+    let await_status = |code, text: &str| {
+        let status = || ha1.command().arg("status").exit_with(&[code]);
+        let is_shown = || status().is_ok_and(|status| status.contains(text));
+        cluster.lab.wait_for(text, WAIT_TIMEOUT, is_shown)
+    };
+    let closed = format!("ip6 daddr {TARGET_IPV6} tcp dport {ON_VIP}");
+
+    drop_packets(ha2.machine(), "input", &closed)?;
+    cluster.await_shares(&["ha1"])?;
+    await_status(3, &format!("([{TARGET_IPV6}]:{ON_VIP}) on `ha2`"))?;
+    assert_continue(&cluster.connect("client", 1)?);
+
+    // Such firewalls may admit only the clients, so that is only a note.
+    drop_packets(ha1.machine(), "input", &closed)?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+    Ok(await_status(0, "`local_ports`")?)
 }
 
 fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
