@@ -115,7 +115,7 @@ fn assert_generated(path: &str, text: &str, name: &str, expected: &str) {
     if text[start..stop] != *expected {
         let fresh = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(path.replace('/', "-"));
         let new = format!("{}{expected}{}", &text[..start], &text[stop..]);
-        fs::write(&fresh, new).expect("the build's folder is writable");
+        fs::write(&fresh, new).expect("the build's directory is writable");
         panic!(
             "the {name} in {path} are out of date: cp {} {path}",
             fresh.display()
@@ -187,7 +187,7 @@ fn every_block_of_commands_is_a_valid_script_and_its_programs_from_this_reposito
                 let program = Path::new(&words[0]);
                 let is_ours = [".ci", "config", "tests"]
                     .iter()
-                    .any(|folder| program.starts_with(folder));
+                    .any(|directory| program.starts_with(directory));
                 if is_ours && !program.exists() {
                     mistakes.push(format!("there is no `{}`", words[0]));
                 }
@@ -202,7 +202,8 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
     assert_no_mistakes(|page| {
         let mut mistakes = Vec::new();
         for text in page.blocks(&["toml"]) {
-            if text.contains("[cluster]") && text.contains("\nseeds = ") {
+            let has_seeds = text.contains("[cluster]") && text.contains("\nseeds = ");
+            if has_seeds || text.contains("[cluster]\nname = ") {
                 mistakes.extend(
                     config::parse(text, "block")
                         .err()
@@ -223,17 +224,27 @@ fn every_whole_configuration_is_valid_and_every_excerpt_has_known_options() {
     });
 }
 
+#[test]
+fn the_added_backend_and_service_fit_the_configuration_of_the_first_page() {
+    let guide = include_str!("../config/guide/adding-a-service.md");
+    let page = Page::new(Path::new("both"), &[README, guide].concat());
+    let text = page.blocks(&["toml"]).join("\n");
+    let (config, _) = config::parse(&text, "it").expect("the configuration is valid");
+    let backends = config.services.iter().map(|service| service.backends.len());
+    assert_eq!(backends.collect::<Vec<_>>(), [3, 1]);
+}
+
 /// Writes the manual pages into a directory with this name. Returns a function that reads the
 /// examples of one page.
 fn manual_examples(name: &str) -> impl Fn(&str) -> String {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     let written = Command::new(env!("CARGO_BIN_EXE_chinthe"))
         .arg("man")
-        .arg(&folder)
+        .arg(&directory)
         .status();
     assert!(written.expect("the program starts").success());
     move |file| {
-        let page = fs::read_to_string(folder.join(file)).expect("the page exists");
+        let page = fs::read_to_string(directory.join(file)).expect("the page exists");
         let section = page
             .split_once(".SH EXAMPLES\n.nf\n")
             .and_then(|(_, rest)| rest.split_once(".fi\n"));
@@ -291,14 +302,49 @@ fn the_first_page_shows_the_configuration_that_init_writes() {
     );
 }
 
+/// The options that only imitate HAProxy's health checks. The reference lists them last.
+const IMITATIONS: [&str; 16] = [
+    "service.timeout.check",
+    "service.check.request",
+    "service.check.drain_status",
+    "service.check.max_bytes",
+    "service.check.strict",
+    "service.check.steps.connect",
+    "service.check.steps.tls",
+    "service.check.steps.expect_status",
+    "service.check.steps.list",
+    "service.check.steps.min_bytes",
+    "service.check.login",
+    "service.check.agent_address",
+    "service.check.agent_send",
+    "service.check.agent_interval",
+    "service.check.interval_down",
+    "service.check.interval_fast",
+];
+
 #[test]
 fn the_operating_guide_has_all_options() {
-    assert_generated(
-        "config/guide/reference.md",
-        REFERENCE,
-        "options",
-        &config::reference(),
-    );
+    let table = config::reference();
+    let (imitations, others): (Vec<&str>, Vec<&str>) =
+        table.split_inclusive('\n').partition(|row| {
+            let is_about = |path: &&str| row.starts_with(&format!("| `{path}` |"));
+            IMITATIONS.iter().any(is_about)
+        });
+    assert_eq!(imitations.len(), IMITATIONS.len());
+    let path = "config/guide/reference.md";
+    assert_generated(path, REFERENCE, "options", &others.concat());
+    let header = others[..2].concat();
+    let last_table = header + &imitations.concat();
+    assert_generated(path, REFERENCE, "imitations", &last_table);
+}
+
+#[test]
+fn the_reference_begins_with_twenty_options_that_exist() {
+    let common = first_column(REFERENCE, "| option | sets |");
+    let known = SETTINGS
+        .iter()
+        .filter(|setting| common.contains(setting.path));
+    assert_eq!((common.len(), known.count()), (20, 20));
 }
 
 #[test]
@@ -456,7 +502,7 @@ fn every_link_leads_to_a_file_and_a_heading() {
             } else {
                 page.path.with_file_name(file)
             };
-            // GitHub shows the README.md of a folder.
+            // GitHub shows the README.md of a directory.
             let shown = if target.is_dir() {
                 target.join("README.md")
             } else {

@@ -1,9 +1,10 @@
 //! This node's name and address, from the configuration and the host.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use super::options::PEER_PORT;
 use super::{Config, Endpoint, Failure, is_name};
+use chinthe_wire::any_address;
 
 const NAME_CHARACTERS: &str = "letters, digits, `-`, `_` and `.`";
 
@@ -47,11 +48,7 @@ pub trait Host {
 
     /// The source address for packets to `address`. Sends nothing.
     fn source_towards(&self, address: SocketAddr) -> Option<IpAddr> {
-        let any: IpAddr = match address {
-            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-        };
-        let socket = UdpSocket::bind((any, 0)).ok()?;
+        let socket = UdpSocket::bind((any_address(address.ip()), 0)).ok()?;
         // Connecting a datagram socket only looks up the route.
         socket.connect(address).ok()?;
         socket
@@ -205,10 +202,7 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
         .vips
         .iter()
         .filter(|vip| vip.priority.on(name) != Some(&255));
-    let vips: Vec<IpAddr> = vips
-        .flat_map(|vip| &vip.addresses)
-        .map(|address| address.ip)
-        .collect();
+    let vips: Vec<IpAddr> = vips.flat_map(crate::Vip::ips).collect();
     let is_own = |address: &IpAddr| !vips.contains(address);
     let source_towards = |ip| {
         host.source_towards(SocketAddr::new(ip, PEER_PORT))
@@ -224,8 +218,8 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
         seeds.is_empty() && !config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
     // A node with virtual IPs waits for its network: it would take them without contact to the
     // others.
-    let can_start_anyway = has_only_names
-        && (config.vips.is_empty() || config.cluster.witness.iter().any(|witness| witness == name));
+    let can_start_anyway =
+        has_only_names && (config.vips.is_empty() || config.cluster.is_witness(name));
     local_seed
         .or_else(|| seeds.iter().chain(&vips).find_map(|ip| source_towards(*ip)))
         .or_else(|| {

@@ -68,14 +68,14 @@ pub struct Setting {
     /// What applies if the file doesn't have it.
     pub absent: Absent,
     /// How a running daemon handles a change.
-    pub change: Change,
+    pub change: AppliedBy,
     /// What it is for, in one or two sentences.
     pub meaning: &'static str,
 }
 
 /// How a running daemon handles a change of an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change {
+pub enum AppliedBy {
     /// A reload applies it.
     Reload,
     /// A reload replaces the daemon by a new one, as an upgrade does.
@@ -259,7 +259,7 @@ const INTERVAL: Kind = Kind::Duration(SHORTEST_INTERVAL, LONGEST_INTERVAL);
 const TIMEOUT: Kind = Kind::Duration(MILLISECOND, NEVER);
 
 use Absent::{Commented, Default, Optional, Required};
-use Change::{Reload, Restart};
+use AppliedBy::{Reload, Restart};
 
 /// Each row has the name and type of the constant, then the fields of its [`Setting`].
 macro_rules! settings {
@@ -378,7 +378,7 @@ settings! {
     VIP_INTERFACE: PerNode<String> = "vip.interface", Kind::PerNode(&Kind::Interface), Optional("\"eth1\""), Reload,
         "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }. Default: the interface that has an address in the subnet of the first virtual IP address.";
     VIP_ACTIVE: Active = "vip.active", Kind::Word(Active::WORDS, &[]), Default("\"holder\""), Reload,
-        "Which nodes serve clients. holder (active/passive): the node that holds the virtual IP. all (active/active): each node that could hold it gets an equal share of the new connections.";
+        "Which nodes serve clients. holder (active/passive): the node that holds the virtual IP. all (active/active): each node that could hold it gets an equal share of the new connections to services and to `local_ports`.";
     VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS, &[]), Default("\"arp\""), Reload,
         "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: a node that serves it has it on the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
@@ -597,9 +597,9 @@ settings! {
     SERVICE_CHECK_INTERVAL: Duration = "service.check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one check to the start of the next.";
     SERVICE_CHECK_INTERVAL_DOWN: Option<Duration> = "service.check.interval_down", INTERVAL, Commented("\"5s\""), Reload,
-        "The same while the backend is down. Default: `interval`.";
+        "The `interval` while the backend is down. Default: `interval`.";
     SERVICE_CHECK_INTERVAL_FAST: Option<Duration> = "service.check.interval_fast", INTERVAL, Commented("\"500ms\""), Reload,
-        "The same after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
+        "The `interval` after a result that differs from the backend's state, until `fall` or `rise` is reached. Default: `interval`.";
     SERVICE_CHECK_TIMEOUT: Option<Duration> = "service.check.timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"2s\""), Reload,
         "A check that takes longer has failed. With `connect_timeout`, this time begins when the check has connected. Default: `interval`.";
     SERVICE_CHECK_CONNECT_TIMEOUT: Option<Duration> = "service.check.connect_timeout", Kind::Duration(MILLISECOND, LONGEST_INTERVAL), Commented("\"1s\""), Reload,

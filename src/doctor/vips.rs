@@ -15,7 +15,7 @@ use chinthe_core::{Mac, VipState};
 /// connection.
 const DISCARD: u16 = 9;
 /// A machine answers ARP within milliseconds. The kernel repeats its request after 1 s.
-const PATIENCE: Duration = Duration::from_millis(1200);
+const TIMEOUT: Duration = Duration::from_millis(1200);
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = in_parallel(case.vip_addresses(), |(vip, ip)| {
@@ -172,15 +172,11 @@ fn advertised<'a>(
 /// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
 fn send_and_connect(ip: IpAddr) -> bool {
     let address = SocketAddr::new(ip, DISCARD);
-    let any: IpAddr = if ip.is_ipv4() {
-        [0; 4].into()
-    } else {
-        [0; 16].into()
-    };
-    if let Ok(socket) = UdpSocket::bind((any, 0)) {
+
+    if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {
         let _ = socket.send_to(&[], address);
     }
-    match TcpStream::connect_timeout(&address, PATIENCE) {
+    match TcpStream::connect_timeout(&address, TIMEOUT) {
         Ok(_) => true,
         Err(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
     }
@@ -213,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_complete_entry_of_the_arp_table_has_a_link_layer_address() {
+    fn only_a_complete_entry_of_the_arp_table_has_a_mac_address() {
         let table = "\
 IP address       HW type     Flags       HW address            Mask     Device
 192.168.56.22    0x1         0x2         02:00:c0:a8:38:16     *        eth1

@@ -7,7 +7,7 @@ use std::path::Path;
 use chinthe_config::{MAX_SHARED_PORTS, is_name, options as key};
 
 use super::host::Host;
-use super::keepalived::{Node, Script, without_prefix};
+use super::keepalived::{KeepalivedFile, Script, without_prefix};
 use super::options::Options;
 use super::report::{Report, Severity, contains};
 use super::services::{Backend, Service, merge_services};
@@ -29,7 +29,7 @@ pub(super) struct Cluster {
 
 /// The first `reports` are those of `nodes`, in the same order.
 pub(super) fn combine(
-    nodes: &[Node],
+    nodes: &[KeepalivedFile],
     proxies: Vec<(Vec<Service>, Options)>,
     host: Host<'_>,
     reports: &mut [Report],
@@ -172,7 +172,7 @@ fn needs_shared_port(service: &Service, vips: &[Vip]) -> bool {
         && !servers.contains(&listen)
 }
 
-fn peers(nodes: &[Node]) -> impl Iterator<Item = IpAddr> {
+fn peers(nodes: &[KeepalivedFile]) -> impl Iterator<Item = IpAddr> {
     nodes
         .iter()
         .flat_map(|node| &node.instances)
@@ -194,7 +194,7 @@ const EXAMPLE_ID: &str = "LVS_DEVEL";
 /// of this machine. If two nodes had the same name, all are named after their files, their
 /// directories, or numbered.
 fn node_names(
-    nodes: &[Node],
+    nodes: &[KeepalivedFile],
     addresses: &[Option<IpAddr>],
     hostname: &str,
     reports: &mut [Report],
@@ -205,7 +205,7 @@ fn node_names(
             .map(|report| report.locate(0).0)
     };
     let by_file: Vec<String> = paths().map(name_from_file).collect();
-    let by_folder: Vec<String> = paths().filter_map(name_from_folder).collect();
+    let by_directory: Vec<String> = paths().filter_map(name_from_directory).collect();
     let by_number: Vec<String> = (1..=nodes.len())
         .map(|number| format!("node{number}"))
         .collect();
@@ -219,7 +219,7 @@ fn node_names(
     }
     let is_distinct =
         |names: &Vec<String>| names.iter().collect::<HashSet<_>>().len() == nodes.len();
-    let candidates = [wanted, by_file, by_folder, by_number];
+    let candidates = [wanted, by_file, by_directory, by_number];
     let names = candidates.into_iter().find(is_distinct).unwrap_or_default();
     for (index, (name, address)) in names.iter().zip(addresses).enumerate() {
         if nodes[index].instances.is_empty() {
@@ -247,7 +247,7 @@ fn name_from_file(path: &str) -> String {
     valid_name(name.strip_prefix("keepalived-").unwrap_or(name))
 }
 
-fn name_from_folder(path: &str) -> Option<String> {
+fn name_from_directory(path: &str) -> Option<String> {
     let name = Path::new(path).parent()?.file_name()?.to_str()?;
     is_name(name).then(|| name.to_owned())
 }
@@ -256,7 +256,7 @@ fn name_from_folder(path: &str) -> Option<String> {
 ///
 /// If exactly one node has no address of its own, and the other nodes list exactly one peer besides
 /// the known addresses, that peer is the node.
-fn node_addresses(nodes: &[Node]) -> Vec<Option<IpAddr>> {
+fn node_addresses(nodes: &[KeepalivedFile]) -> Vec<Option<IpAddr>> {
     let mut addresses: Vec<Option<IpAddr>> = nodes
         .iter()
         .map(|node| node.instances.iter().find_map(|instance| instance.source))

@@ -16,8 +16,8 @@ use strum::VariantArray;
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Advertisement, Cause, Holder, Mac, MemberId, Message, Objection, PathFailure, Reason, Verdict,
-    VipAdvertisement, VipId, VipState,
+    Advertisement, Cause, HandOverRefusal, Holder, Mac, MemberId, Message, PathFailure, Reason,
+    Verdict, VipAdvertisement, VipId, VipState,
 };
 
 const VERSION: u8 = 6;
@@ -28,6 +28,9 @@ const MIN_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// The unit in which the age of a hold is sent.
 const TENTH: Duration = Duration::from_millis(100);
+
+/// The number of single bits in [`Entry::flags`].
+const FLAGS: usize = 9;
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
@@ -77,7 +80,7 @@ struct Entry {
     vip: [u8; 8],
     state: VipState,
     effective_priority: u8,
-    /// The first flag is the lowest bit.
+    /// The first flag is the lowest bit. The seven highest bits are the number of failed checks.
     flags: u16,
     term: u32,
     mac: Mac,
@@ -90,16 +93,16 @@ struct Entry {
     path: Verdict,
     path_failure: Option<PathFailure>,
     /// The number of a [`Cause`].
-    obstacle: Option<u8>,
-    /// The number of a [`Reason`], as in `objection`.
-    restraint: Option<u8>,
-    objection: Option<(MemberId, u8, u16)>,
+    ineligibility: Option<u8>,
+    /// The number of a [`Reason`], as in `hand_over_refusal`.
+    no_preempt_reason: Option<u8>,
+    hand_over_refusal: Option<(MemberId, u8, u16)>,
     draining_connections: Option<u32>,
 }
 
 impl Entry {
     fn pack(vip: &VipAdvertisement) -> Self {
-        let flags = [
+        let flags: [bool; FLAGS] = [
             vip.claims,
             vip.reaches_gateway.is_some(),
             vip.reaches_gateway == Some(true),
@@ -117,7 +120,9 @@ impl Entry {
             flags: flags
                 .iter()
                 .rev()
-                .fold(0, |bits, flag| bits << 1 | u16::from(*flag)),
+                .fold(vip.failed_checks.into(), |bits, flag| {
+                    bits << 1 | u16::from(*flag)
+                }),
             term: vip.term,
             mac: vip.mac,
             position: vip.position,
@@ -134,13 +139,13 @@ impl Entry {
             draining_connections: vip.draining_connections,
             path: vip.path,
             path_failure: vip.path_failure,
-            obstacle: vip.obstacle.map(|cause| cause as u8),
-            restraint: vip.restraint.map(|reason| reason as u8),
-            objection: vip.objection.map(|objection| {
+            ineligibility: vip.ineligibility.map(|cause| cause as u8),
+            no_preempt_reason: vip.no_preempt_reason.map(|reason| reason as u8),
+            hand_over_refusal: vip.hand_over_refusal.map(|hand_over_refusal| {
                 (
-                    objection.candidate,
-                    objection.reason as u8,
-                    objection.seconds,
+                    hand_over_refusal.candidate,
+                    hand_over_refusal.reason as u8,
+                    hand_over_refusal.seconds,
                 )
             }),
         }
@@ -190,15 +195,15 @@ impl Entry {
             reaches_gateway: has_gateway.then_some(gateway_answers),
             path: self.path,
             path_failure: self.path_failure,
-            obstacle: self.obstacle.map(cause),
-            restraint: self.restraint.map(reason),
-            objection: self
-                .objection
-                .map(|(candidate, number, seconds)| Objection {
+            ineligibility: self.ineligibility.map(cause),
+            no_preempt_reason: self.no_preempt_reason.map(reason),
+            hand_over_refusal: self.hand_over_refusal.map(|(candidate, number, seconds)| {
+                HandOverRefusal {
                     candidate,
                     reason: reason(number),
                     seconds,
-                }),
+                }
+            }),
             claims,
             in_ring,
             serves,
@@ -206,6 +211,7 @@ impl Entry {
             starting,
             is_worse,
             address_answered,
+            failed_checks: (self.flags >> FLAGS) as u8,
         }
     }
 }
@@ -214,8 +220,8 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, Findings, Grant, Incarnation, LastSeen, PortId, RequestedAddress, Resignation,
-        VoteRequest, Voters,
+        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, PortId,
+        RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
     };
     use proptest::prelude::*;
 
@@ -254,7 +260,7 @@ mod tests {
                 vip: VipId(42),
                 state: VipState::Active,
                 effective_priority: 103,
-                restraint: Some(Reason::PreemptDelay),
+                no_preempt_reason: Some(Reason::PreemptDelay),
                 position: 513,
                 term: 4,
                 mac: Mac([2, 0, 0, 0, 0, 1]),
@@ -275,10 +281,11 @@ mod tests {
                 in_ring: true,
                 draining_connections: Some(70_000),
                 serves: true,
+                failed_checks: 0,
                 path: Verdict::Down,
                 path_failure: Some(PathFailure::Avoided),
-                obstacle: Some(Cause::LinkDown),
-                objection: Some(Objection {
+                ineligibility: Some(Cause::LinkDown),
+                hand_over_refusal: Some(HandOverRefusal {
                     candidate: MemberId(9),
                     reason: Reason::FailbackDelayed,
                     seconds: 30,
@@ -323,7 +330,7 @@ mod tests {
                 vips: vec![VipAdvertisement {
                     reported_holder: None,
                     position: 0,
-                    restraint: None,
+                    no_preempt_reason: None,
                     backends_reached_ago: None,
                     neighbour: None,
                     in_ring: false,
@@ -331,8 +338,8 @@ mod tests {
                     serves: false,
                     path: Verdict::Unknown,
                     path_failure: None,
-                    obstacle: None,
-                    objection: None,
+                    ineligibility: None,
+                    hand_over_refusal: None,
                     ..advertisement().vips[0]
                 }],
                 ..advertisement()
@@ -361,6 +368,13 @@ mod tests {
                     [0x2001, 0xdb8, 0, 0, 0, 0, 0, 3].into(),
                 ],
             }),
+            Message::Connections(ConnectionList {
+                vip: VipId(2),
+                connections: vec![TcpConnection {
+                    server: ([192, 0, 2, 2].into(), 443),
+                    client: ([198, 51, 100, 7].into(), 50_000),
+                }],
+            }),
         ]
     }
 
@@ -372,16 +386,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_can_advertise_that_it_is_starting() {
+    fn a_node_can_advertise_that_it_is_starting_and_that_checks_fail() {
         let mut advertisement = advertisement();
         advertisement.vips[0].starting = true;
+        advertisement.vips[0].failed_checks = 127;
         let message = Message::Advertisement(advertisement);
         assert_eq!(decode(&encode(&message)), Ok(message));
     }
 
-    /// That version reads a message of this one if the new bytes only follow the old ones.
     #[test]
     fn the_stored_messages_are_read_and_written() {
+        assert_read_and_written(include_str!("../../tests/versions/0.3.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.4.0/messages.txt"));
+    }
+
+    /// An earlier version reads a message of this one if the new bytes only follow the old ones.
+    fn assert_read_and_written(stored: &str) {
         let hex = |message: &Message| {
             encode(message)
                 .iter()
@@ -389,7 +409,6 @@ mod tests {
                 .collect()
         };
         let present: Vec<String> = examples().iter().map(hex).collect();
-        let stored = include_str!("../../tests/versions/0.3.0/messages.txt");
         assert!(!stored.is_empty() && stored.lines().count() <= present.len());
         for ((old, new), message) in stored.lines().zip(&present).zip(examples()) {
             assert!(

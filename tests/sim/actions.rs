@@ -85,6 +85,7 @@ impl World {
             }
             Output::PoolsChanged
             | Output::TryNeighbour { .. }
+            | Output::ResetClients(_)
             | Output::BackendChanged { .. }
             | Output::OverrideChanged { .. } => {
                 self.schedule_publication(index);
@@ -252,7 +253,7 @@ impl World {
             Event::Channel {
                 machine: index,
                 guard,
-                event: guard::Event::Orders(orders),
+                event: guard::GuardEvent::Orders(orders),
             },
         );
     }

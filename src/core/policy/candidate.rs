@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::comparison::{COMPARISON_DELAY, Counts, Measured};
+use super::comparison::{COMPARISON_DELAY, ComparedAbilities, Measured};
 use super::failback::Damping;
-use super::path::Path;
+use super::path::PathPolicy;
 use super::priority::{Candidacy, Contribution};
 use super::reach::{Comparison, Reach};
 use crate::election::{self, Own, Rank};
@@ -21,56 +21,63 @@ use crate::model::{
 use crate::node::Context;
 use crate::services::Services;
 
-/// The priority of a node that can have only some of the addresses.
+/// The priority of a node that can have only the IPv4 or only the IPv6 addresses of a VIP.
 const LOWEST_PRIORITY: u8 = 1;
 /// How long a node isn't eligible after the kernel has refused the address, or another program has
 /// removed it repeatedly.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// A node that has just become a candidate waits this long at most for its backends, before it
-/// replaces a holder that has them.
+/// A node that has just become a candidate doesn't preempt while it is worse than another, for
+/// example because its backends are not up yet. That extra restriction lasts this long at most.
 const RETURN_TIME: Duration = Duration::from_secs(10);
-/// Another program that removes the address this often within this time will do so again.
+/// If another program removes the address `MAX_REMOVALS` times within `REMOVAL_PERIOD`, it will do
+/// so again, so this node goes into hold-down.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// An advertisement has seven bits for the number of failed checks.
+const MAX_FAILED_CHECKS: usize = 127;
 
 /// This node as a candidate for one VIP.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub(crate) settings: VipSettings,
 
-    // What `update` derives.
+    // The following fields are derived by `update`.
     /// Why this node isn't eligible; `None` if it is.
-    pub(crate) obstacle: Option<Cause>,
+    pub(crate) ineligibility: Option<Cause>,
     /// The effective priority, and whether everything tracked with weight 0 is healthy.
     pub(crate) candidacy: Candidacy,
     /// Another node's effective priority has to be higher than this to get the VIP from this node.
     pub(super) priority_to_exceed: u8,
     /// Why this node doesn't replace a living holder of lower priority; `None` if it does.
-    pub(crate) restraint: Option<Reason>,
-    /// What another candidate does and this node can't, at this moment.
-    difference: Option<Reason>,
-    /// Whether there has been such a difference for long enough.
+    pub(crate) no_preempt_reason: Option<Reason>,
+    /// Why this node serves clients worse than another candidate at this moment. That has its full
+    /// effect only after it has lasted; see `comparison`.
+    current_disadvantage: Option<Reason>,
+    /// Whether this node has been worse than another for long enough to yield.
     comparison: Comparison,
-    /// A node has held the VIP since this one became eligible.
+    /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
     /// The highest effective priority during the current hold.
     peak_priority: u8,
 
-    // The facts.
+    // The following fields are recorded facts.
     /// The state of the VIP's interface; `None` until the guard has reported it.
     pub(crate) link: Option<LinkState>,
-    /// The MAC address of that interface.
+    /// The MAC address of the VIP's interface.
     pub(crate) mac: Mac,
-    /// Whether a gateway on that interface answers; `None` if it has none.
+    /// Whether a gateway on the VIP's interface answers; `None` if it has none.
     pub(crate) reaches_gateway: Option<bool>,
     pub(crate) reach: Reach,
-    pub(crate) path: Path,
+    pub(crate) path: PathPolicy,
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(crate) moved_to: Option<MemberId>,
-    /// Since when this node has been eligible, with contact to the holder.
+    /// Since when this node has been eligible and in contact with the holder. `preempt_delay`
+    /// counts from this time.
     pub(crate) since: Time,
-    /// Until when this node isn't eligible, and why: it could not keep the addresses.
+    /// The hold-down: until when this node isn't eligible because it could not keep the addresses,
+    /// and the cause.
     hold_down: Option<(Time, Cause)>,
     /// When other programs lately removed the address from this node.
     removals: Vec<Time>,
@@ -80,15 +87,15 @@ pub(crate) struct Candidate {
 /// The state of a VIP's group on this node. A VIP without a group has the default.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Group {
-    /// This node can't hold one of the VIPs.
-    pub(super) has_obstacle: bool,
-    /// This node can have only some addresses of one of the VIPs.
+    /// This node isn't eligible for one of the group's VIPs.
+    pub(super) has_ineligible_vip: bool,
+    /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
-    /// The node that holds the leader.
+    /// The node that holds the group's first VIP, its leader.
     pub(super) holder: Option<MemberId>,
 }
 
-/// The facts that a new daemon inherits.
+/// The part of a [`Candidate`] that the new daemon of an upgrade inherits.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedCandidate {
@@ -96,7 +103,7 @@ pub(crate) struct SavedCandidate {
     mac: Mac,
     reaches_gateway: Option<bool>,
     reach: Reach,
-    path: Path,
+    path: PathPolicy,
     since: Time,
     peak_priority: u8,
     damping: Damping,
@@ -106,23 +113,25 @@ impl Candidate {
     pub(crate) fn new(settings: VipSettings) -> Self {
         Self {
             settings,
-            obstacle: Some(Cause::Ineligible),
+            ineligibility: Some(Cause::Ineligible),
             candidacy: Candidacy {
                 effective_priority: LOWEST_PRIORITY,
                 eligible: false,
             },
             priority_to_exceed: 0,
-            restraint: None,
-            difference: None,
+            no_preempt_reason: None,
+            current_disadvantage: None,
             comparison: Comparison::default(),
             has_had_holder: false,
             peak_priority: 0,
             link: None,
             mac: Mac::default(),
-            // What is not measured yet doesn't preempt.
+            // Until the guard has measured the gateway, count it as silent, so that this node
+            // doesn't preempt a holder whose gateway answers. `None` would mean that there is no
+            // gateway.
             reaches_gateway: Some(false),
             reach: Reach::default(),
-            path: Path::default(),
+            path: PathPolicy::default(),
             group: Group::default(),
             moved_to: None,
             since: Time::ZERO,
@@ -187,8 +196,8 @@ impl Candidate {
         };
     }
 
-    /// Derives eligibility, priority and restraint. `term` is that of this node's hold, if it has
-    /// one. Returns an order for the guard, if there is one.
+    /// Derives this node's eligibility and priority, and whether it preempts. `term` is that of
+    /// this node's hold, if it has one. Returns an order for the guard, if there is one.
     pub(crate) fn update(
         &mut self,
         state: VipState,
@@ -226,17 +235,17 @@ impl Candidate {
             self.settings.id,
             term,
             holder_now,
-            self.difference.is_some(),
+            self.current_disadvantage.is_some(),
             context,
         );
         self.update_priority(term.is_some(), context);
         self.peak_priority = self.peak_priority.max(self.priority());
-        self.update_obstacle(context);
-        self.restraint = match state {
+        self.update_eligibility(context);
+        self.no_preempt_reason = match state {
             _ if self.priority() == ADDRESS_OWNER => None,
-            VipState::Active => self.restraint_in_conflict(context),
+            VipState::Active => self.no_preempt_reason_in_conflict(context),
             VipState::Initialize | VipState::Backup => {
-                self.restraint(holder.map(|(id, ..)| id), context)
+                self.no_preempt_reason(holder.map(|(id, ..)| id), context)
             }
         };
         order
@@ -248,41 +257,59 @@ impl Candidate {
             abilities: &node.paths.abilities,
             usable_services: node.services.count_usable(),
             reaches_gateway: self.reaches_gateway,
+            failed_checks: self.count_failed_checks(context),
         }
+    }
+
+    /// How many tracked checks don't pass on this node, for a VIP with `active = "all"` and
+    /// `local_ports`; otherwise 0. A check without a result counts, so that a starting node gets no
+    /// clients before its program runs.
+    pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
+        let vip = &self.settings;
+        if !vip.spreads_local_ports() {
+            return 0;
+        }
+        let failed = vip.track.iter().filter(|(tracked, weight)| {
+            let result = context.node.services.result(*tracked);
+            matches!(tracked, Tracked::Check(_)) && result.verdict.is_up() != Some(!weight.reverse)
+        });
+        failed.take(MAX_FAILED_CHECKS).count() as u8
     }
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
         let is_all_active = self.settings.is_all_active;
-        let counts = Counts {
+        let counts = ComparedAbilities {
             ports: is_all_active || state != VipState::Active,
             backends: is_all_active,
         };
-        self.difference = match state {
+        self.current_disadvantage = match state {
             VipState::Initialize => None,
             VipState::Backup | VipState::Active => {
                 self.measured(context)
-                    .shortfall(&self.settings, counts, context)
+                    .disadvantage(&self.settings, counts, context)
             }
         };
-        let needs_time = self.difference.is_some() && !self.reach.has_lost_backends_alone();
+        let needs_time =
+            self.current_disadvantage.is_some() && !self.reach.has_lost_backends_alone();
         let delay = if needs_time {
             COMPARISON_DELAY
         } else {
             Duration::ZERO
         };
         self.comparison
-            .update(self.difference.is_some(), delay, context.now);
+            .update(self.current_disadvantage.is_some(), delay, context.now);
     }
 
-    /// Why this node serves clients worse than another candidate, if it does.
-    pub(crate) fn shortfall(&self) -> Option<Reason> {
-        self.difference.filter(|_| self.comparison.yields)
+    /// Why this node serves clients worse than another candidate, once that has lasted long enough
+    /// to count; `None` otherwise.
+    pub(crate) fn lasting_disadvantage(&self) -> Option<Reason> {
+        self.current_disadvantage.filter(|_| self.comparison.yields)
     }
 
-    /// Why this node gets no clients that it doesn't have yet: it may be worse than another, or
-    /// isn't measured yet.
-    pub(crate) fn doubt(&self, context: &Context<'_>) -> Option<Reason> {
-        self.difference.or(context
+    /// Why this node must not take on more clients, by preemption or by a new share: it is worse
+    /// than another at this moment, or its ports are not checked yet.
+    pub(crate) fn possible_disadvantage(&self, context: &Context<'_>) -> Option<Reason> {
+        self.current_disadvantage.or(context
             .node
             .paths
             .abilities
@@ -294,7 +321,8 @@ impl Candidate {
         let services = &context.node.services;
         let base_priority = self.settings.base_priority;
         let measured = Candidacy::new(base_priority, self.contributions(services, false));
-        // Lost backends move no VIP before it is known that another node reaches them.
+        // A holder that has lost its backends counts them as healthy until it knows that another
+        // node still reaches them. A fault that all nodes share must not move the VIP.
         let defended = if is_holding && self.reach.is_loss_undecided(context.now) {
             Candidacy::new(base_priority, self.contributions(services, true))
         } else {
@@ -313,18 +341,19 @@ impl Candidate {
         self.priority_to_exceed = defended.effective_priority.min(limit);
     }
 
-    /// Derives why this node isn't eligible, with the last results of what it tracks.
-    pub(crate) fn update_obstacle(&mut self, context: &Context<'_>) {
-        self.obstacle = self
-            .host_obstacle(context)
+    /// Derives why this node isn't eligible, if it isn't. It uses the results of tracked services
+    /// and checks from the last [`update`](Self::update).
+    pub(crate) fn update_eligibility(&mut self, context: &Context<'_>) {
+        self.ineligibility = self
+            .host_ineligibility(context)
             .or((!self.candidacy.eligible).then_some(Cause::Ineligible))
             .or(self.hold_down_at(context.now).map(|(_, cause)| cause))
-            .or(self.group.has_obstacle.then_some(Cause::Group));
+            .or(self.group.has_ineligible_vip.then_some(Cause::Group));
     }
 
     /// Why the node or its interface can't have the VIP, apart from tracked services and checks.
     /// The first reason that applies counts.
-    pub(super) fn host_obstacle(&self, context: &Context<'_>) -> Option<Cause> {
+    pub(super) fn host_ineligibility(&self, context: &Context<'_>) -> Option<Cause> {
         let node = context.node;
         let link = self.link.unwrap_or_default();
         if node.settings.witness || node.is_unlisted() {
@@ -333,22 +362,23 @@ impl Candidate {
             Some(Cause::Shutdown)
         } else if node.admin_state != AdminState::Ready {
             Some(Cause::Drain)
-        } else if let Some(cause) = link.obstacle() {
+        } else if let Some(cause) = link.ineligibility() {
             Some(cause)
         } else if link == LinkState::Partial && self.can_another_have_all(context) {
-            // Without such a node, some of the addresses are better than none.
+            // This node can have only some of the addresses, and another node can have all. If none
+            // could, it would stay eligible, because some are better than none.
             Some(Cause::AddressRefused)
         } else if self.reach.misses_clients() {
             Some(Cause::ClientsUnreachable)
         } else {
-            // The node is starting, doesn't listen, is checking its backends again, or has lost all
-            // peers and backends.
-            node.readiness.obstacle()
+            // The remaining reasons: the node is starting, doesn't listen, is checking its backends
+            // again, or has lost all peers and backends.
+            node.readiness.ineligibility()
         }
     }
 
-    /// Whether another node can have all addresses. Those that can have only some advertise the
-    /// lowest priority.
+    /// Whether another eligible node can have all addresses of the VIP. Nodes that can have only
+    /// some advertise the lowest priority.
     fn can_another_have_all(&self, context: &Context<'_>) -> bool {
         context
             .members
@@ -360,18 +390,19 @@ impl Candidate {
             })
     }
 
-    /// Why this backup doesn't replace a living holder.
-    fn restraint(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
+    /// Why this backup doesn't preempt a living holder of lower priority; `None` if it does.
+    fn no_preempt_reason(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
         let Context { now, node, .. } = *context;
         let VipSettings {
             preempt_policy,
             track,
             ..
         } = &self.settings;
-        // The backends of a node that has just returned may need several checks to rise.
+        // A node that has just returned is compared by its backends, too. They may need several
+        // checks to rise, and it must not take the VIP from a holder that has them.
         let on_return = || {
             self.measured(context)
-                .shortfall(&self.settings, Counts::ALL, context)
+                .disadvantage(&self.settings, ComparedAbilities::ALL, context)
         };
         let on_return = (now.since(self.since) < RETURN_TIME)
             .then(on_return)
@@ -384,12 +415,13 @@ impl Candidate {
             Some(Reason::PreemptDelay)
         } else if self.reach.is_unsteady(now) {
             Some(Reason::Recovering)
-        } else if let Some(reason) = on_return.or(self.doubt(context)) {
+        } else if let Some(reason) = on_return.or(self.possible_disadvantage(context)) {
             Some(reason)
-        } else if holder.is_some_and(|id| node.services.has_unconfirmed_difference(id)) {
-            // A node that starts takes its first result as the verdict, so a former primary would
-            // skip `rise`. On a node that was cut off, a backup can be up again before the primary
-            // is.
+        } else if holder.is_some_and(|id| node.services.has_unconfirmed_verdict(id)) {
+            // Don't preempt on a verdict that differs from the holder's and isn't confirmed yet. A
+            // node that starts takes its first result as the verdict, so a former primary database
+            // would skip `rise`. And on a node that was cut off, a backup can be up again before
+            // the primary is.
             Some(Reason::BackendsUnconfirmed)
         } else {
             track
@@ -399,11 +431,12 @@ impl Candidate {
         }
     }
 
-    /// Why this holder would leave the VIP to an older one (R9 of `PROTOCOL.md`).
+    /// Why this holder, in a split brain, would leave the VIP to a holder of lower priority whose
+    /// hold is older (R9 of `PROTOCOL.md`).
     ///
     /// The two holders decide by advertisements from before their contact. So this must not depend
     /// on the other one.
-    fn restraint_in_conflict(&self, context: &Context<'_>) -> Option<Reason> {
+    fn no_preempt_reason_in_conflict(&self, context: &Context<'_>) -> Option<Reason> {
         let policy = &self.settings.preempt_policy;
         if self.pinned_to() == Some(context.me) {
             None
@@ -422,10 +455,10 @@ impl Candidate {
     pub(crate) fn own(&self, context: &Context<'_>) -> Own {
         let rank = self.rank(context);
         Own {
-            obstacle: self.obstacle,
+            ineligibility: self.ineligibility,
             wants_vip: context.node.guard_runs && !self.waits_for_starting_node(rank, context),
             rank,
-            preempts: self.restraint.is_none(),
+            preempts: self.no_preempt_reason.is_none(),
             mac: self.mac,
             probe_method: self.settings.probe_method,
         }
@@ -438,15 +471,16 @@ impl Candidate {
         };
         Rank {
             is_pinned: self.pinned_to() == Some(context.me),
-            is_fit: self.path.failure.is_none() && self.shortfall().is_none(),
+            is_fit: self.path.failure.is_none() && self.lasting_disadvantage().is_none(),
             effective_priority: self.priority(),
             position,
             address: context.node.settings.address,
         }
     }
 
-    /// When a whole cluster starts, its best node becomes the first holder, even if it is late.
-    /// Later holders are replaced at once.
+    /// Whether this node leaves a vacant VIP to a better node that is still starting, or to one
+    /// that it hasn't received yet. So when a whole cluster starts, its best node becomes the first
+    /// holder, even if it is late. Once the VIP has had a holder, no node waits.
     fn waits_for_starting_node(&self, rank: Rank, context: &Context<'_>) -> bool {
         let Context {
             now,
@@ -462,8 +496,8 @@ impl Candidate {
                 || members.has_unseen_node(me))
     }
 
-    /// What each tracked service and check contributes. With `ignore_lost_backends`, services count
-    /// as healthy.
+    /// What each tracked service and check contributes to the priority. With
+    /// `ignore_lost_backends`, services count as healthy.
     fn contributions(
         &self,
         services: &Services,
@@ -492,7 +526,7 @@ impl Candidate {
         match cause {
             Cause::PathFailed => self
                 .path
-                .record_hand_over(self.difference.is_some(), context.now),
+                .record_hand_over(self.current_disadvantage.is_some(), context.now),
             Cause::Priority if self.is_failback(theirs) => {
                 self.damping.record_hand_over(to, context.now);
             }
@@ -500,8 +534,8 @@ impl Candidate {
         }
     }
 
-    /// Whether a hand-over to a node with this priority is no consequence of a drop of this
-    /// holder's own priority.
+    /// Whether a hand-over to a node with this priority is a failback: the other node has
+    /// recovered, rather than this holder's own priority having dropped.
     pub(super) fn is_failback(&self, priority: u8) -> bool {
         self.priority_to_exceed >= self.peak_priority.min(priority)
     }
@@ -515,7 +549,8 @@ impl Candidate {
         until.map(|until| until.since(now))
     }
 
-    /// Records why the guard has lost the addresses, or could not add them.
+    /// Records why the guard has lost the addresses, or could not add them. If that is likely to
+    /// happen again, this node goes into hold-down.
     pub(crate) fn record_lost_addresses(&mut self, cause: Cause, now: Time) {
         let will_repeat = match cause {
             Cause::AddressRefused => true,
@@ -554,11 +589,12 @@ impl Candidate {
         }
     }
 
-    /// Whether only news or the [deadline](Self::deadline) can change this candidate. Most
-    /// restraints of a backup end with time.
+    /// Whether only an input or the [deadline](Self::deadline) can change this candidate, so that
+    /// rounds may skip the VIP. That is not so for a backup that doesn't preempt yet, because most
+    /// reasons for that end with time.
     pub(crate) fn is_stable(&self, state: VipState) -> bool {
-        let waits =
-            state == VipState::Backup && !matches!(self.restraint, None | Some(Reason::NoPreempt));
+        let waits = state == VipState::Backup
+            && !matches!(self.no_preempt_reason, None | Some(Reason::NoPreempt));
         !waits && self.reach.is_stable() && self.path.fails_since.is_none()
     }
 
@@ -580,7 +616,8 @@ impl Candidate {
 
 /// What a tracked service or check contributes to this node's candidacy.
 pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
-    // A reload must not make all nodes ineligible until the first result of what it has added.
+    // A service or check that a reload has added is neutral until its first result. Otherwise the
+    // reload would make all nodes ineligible at once.
     if services.awaits_first_result(tracked) {
         Contribution::Points(0)
     } else {
@@ -588,8 +625,8 @@ pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services
     }
 }
 
-/// A member's position in the order of a spread VIP, by rendezvous hashing. The highest value comes
-/// first.
+/// A member's position in the order of a VIP with `placement = "spread"`, by rendezvous hashing.
+/// The highest value comes first.
 pub(super) fn position(vip: VipId, member: MemberId) -> u16 {
     (hash(hash(vip.0) ^ member.0) >> 48) as u16
 }

@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | its gateway answers | ARP or ND on the VIP's interface | always |
 //! | it has a default route | a route lookup | with `active = "all"` |
+//! | its tracked checks pass | `[[check]]` | with `local_ports` and `active = "all"`, if a router spreads |
 //! | it accepts on each port | another node's path checks | not for a single holder, which is checked through the VIP instead |
 //! | it has a backend for each service | its health checks | with `active = "all"`, and for a node that is about to get the VIP after a fault |
 
@@ -20,26 +21,29 @@ use crate::members::Advertising;
 use crate::model::{Abilities, Reason, VipSettings, VipState};
 use crate::node::Context;
 
-/// How far apart two nodes can notice a fault that they share, or its end. A shorter difference has
-/// no effect, except on preemption.
+/// How long a node has to be worse than another before it yields, and better again before that
+/// ends. Two nodes can notice a fault that they share this far apart. A shorter difference only
+/// keeps the node from taking on more clients.
 pub(super) const COMPARISON_DELAY: Duration = Duration::from_millis(2500);
 
-/// What one node was seen to do for one VIP.
+/// The measured abilities of one node that are compared for one VIP.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Measured<'a> {
     pub(super) abilities: &'a Abilities,
     pub(super) usable_services: u16,
     pub(super) reaches_gateway: Option<bool>,
+    pub(super) failed_checks: u8,
 }
 
-/// The abilities that only count in some situations.
+/// Selects whether a comparison of nodes includes their closed ports and their usable backends.
+/// These count only in some situations.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Counts {
+pub(super) struct ComparedAbilities {
     pub(super) ports: bool,
     pub(super) backends: bool,
 }
 
-impl Counts {
+impl ComparedAbilities {
     pub(super) const ALL: Self = Self {
         ports: true,
         backends: true,
@@ -53,18 +57,25 @@ impl<'a> Measured<'a> {
             abilities: &advertisement.abilities,
             usable_services: advertisement.usable_services,
             reaches_gateway: vip.reaches_gateway,
+            failed_checks: vip.failed_checks,
         }
     }
 
-    /// The first thing that `other` does and this node can't.
-    pub(super) fn lacks(self, other: Self, vip: &VipSettings, counts: Counts) -> Option<Reason> {
+    /// Why this node is worse than `other`: the first thing that `other` does and this node can't.
+    /// `None` if there is nothing.
+    pub(super) fn lacks(
+        self,
+        other: Self,
+        vip: &VipSettings,
+        counts: ComparedAbilities,
+    ) -> Option<Reason> {
         let own = self.abilities;
         let theirs = other.abilities;
         let has_closed_port = || {
             let ports = own.closed_ports.as_ref().zip(theirs.closed_ports.as_ref());
             ports.is_some_and(|(own, theirs)| !own.is_subset(theirs))
         };
-        let differences = [
+        let disadvantages = [
             (
                 Reason::GatewaySilent,
                 (self.reaches_gateway, other.reaches_gateway) == (Some(false), Some(true)),
@@ -73,42 +84,51 @@ impl<'a> Measured<'a> {
                 Reason::NoDefaultRoute,
                 vip.is_all_active && theirs.default_routes > own.default_routes,
             ),
+            // A failed check takes a node's share, and only its weight moves the VIP. But the
+            // holder of a routed VIP always announces the route, so it has to hand over to lose its
+            // share.
+            (
+                Reason::CheckFailed,
+                vip.is_routed && self.failed_checks > other.failed_checks,
+            ),
             (Reason::PortClosed, counts.ports && has_closed_port()),
             (
                 Reason::FewerServices,
                 counts.backends && other.usable_services > self.usable_services,
             ),
         ];
-        differences
+        disadvantages
             .into_iter()
             .find_map(|(reason, differs)| differs.then_some(reason))
     }
 
-    /// Why this node is worse than one of the other holders and candidates, if it is.
-    pub(super) fn shortfall(
+    /// Why this node is worse than one of the other holders and candidates: that node does
+    /// something that this one can't, and lacks nothing that this one does.
+    pub(super) fn disadvantage(
         self,
         vip: &VipSettings,
-        counts: Counts,
+        counts: ComparedAbilities,
         context: &Context<'_>,
     ) -> Option<Reason> {
         let others = context
             .members
             .advertising(vip.id)
             .filter(|(_, member, advertised)| {
-                // A member with another configuration may have other services.
+                // Compare only with members that have the same configuration. Others may have other
+                // services.
                 member.advertisement().config == context.node.settings.config
                     && advertised.state != VipState::Initialize
                     && member.is_responsive(context.now)
             });
         others.map(|other| Measured::of(&other)).find_map(|other| {
             self.lacks(other, vip, counts)
-                .filter(|_| other.lacks(self, vip, Counts::ALL).is_none())
+                .filter(|_| other.lacks(self, vip, ComparedAbilities::ALL).is_none())
         })
     }
 }
 
 impl Abilities {
-    /// Whether another node has found a port closed.
+    /// Whether another node's path checks have found one of this node's ports closed.
     pub(crate) fn has_closed_port(&self) -> bool {
         self.closed_ports.as_ref().map_or(0, BTreeSet::len) > 0
     }

@@ -4,29 +4,33 @@ use std::cmp::Ordering;
 use std::time::Duration;
 
 use super::candidate::Candidate;
-use super::comparison::{Counts, Measured};
+use super::comparison::{ComparedAbilities, Measured};
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
-    ADDRESS_OWNER, Cause, Holder, MemberId, Objection, Reason, VipAdvertisement, VipState,
+    ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, VipAdvertisement, VipState,
 };
 use crate::node::Context;
 
 /// What the holder of a VIP does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// With the reason, if another node asks for the VIP.
-    Keep(Option<Objection>),
-    /// Without a node if this one has to release the VIP, and there is no other candidate.
+    /// The holder keeps the VIP. If another node asks for it, this has the reason for the refusal.
+    Keep(Option<HandOverRefusal>),
+    /// The holder releases the VIP to this successor. `None` if it has to release the VIP, and
+    /// there is no other candidate.
     HandOver(Option<MemberId>, Cause),
 }
 
-/// Decides for a holder whose hold has this `term` and this age. `rebalance_target` is the node
-/// that holds too few spread VIPs.
+/// Decides whether this node keeps a VIP that it holds in `term`, and has held for `held_for`.
+/// `rebalance_target` is a node that holds too few VIPs with `placement = "spread"`.
 ///
-/// In this order, the VIP goes to: any node if this one isn't eligible, the node that it is pinned
-/// to, any node if this one is worse or fails the path checks, a node of higher priority, and the
-/// target.
+/// The first of these rules that applies moves the VIP:
+///
+/// * This node isn't eligible: to the best candidate.
+/// * The VIP is pinned to another node: to that node.
+/// * This node serves clients worse than another, or fails the path checks: to a fit candidate.
+/// * A node of higher priority, or the `rebalance_target`, asks for the VIP: to that node.
 pub(crate) fn decide(
     own: &Candidate,
     term: u32,
@@ -41,9 +45,9 @@ pub(crate) fn decide(
         rebalance_target,
         context,
     };
-    if let Some(cause) = own.obstacle {
+    if let Some(cause) = own.ineligibility {
         let successor = choice
-            .best(|other| choice.unready(other).is_none())
+            .best(|other| choice.not_ready_reason(other).is_none())
             .or_else(|| choice.best(|other| !choice.lacks_majority(other)));
         let fallback = choice.best(|_| true);
         // A drained node still works, so it keeps the VIP until a successor would get the votes.
@@ -53,44 +57,47 @@ pub(crate) fn decide(
         let successor = successor.or(fallback);
         return Decision::HandOver(successor.map(|(id, ..)| id), cause);
     }
-    // A move that its destination has not received yet must not send the VIP to a third node
-    // meanwhile.
+    // If the VIP is pinned to a candidate, only that one can get it. Even while it isn't ready, the
+    // VIP must not go to a third node.
     if let Some(pinned @ (.., vip)) = choice.best(|(id, ..)| own.pinned_to() == Some(*id)) {
         let cause = if own.follows_leader() {
             Cause::Group
         } else {
             Cause::Moved
         };
-        // A node that doesn't know the pin would hand the VIP back at once.
+        // Wait until the destination advertises the pin. A node that doesn't know of it would hand
+        // the VIP back at once.
         return choice.offer(
             &pinned,
             cause,
             choice
-                .unready(&pinned)
+                .not_ready_reason(&pinned)
                 .or((!vip.pinned).then_some(Reason::Pending)),
         );
     }
     if own.follows_leader() || own.pinned_to() == Some(context.me) {
         return Decision::Keep(None);
     }
-    // An address owner would take the VIP back at once.
-    if (own.shortfall().is_some() || own.path.needs_successor(&own.settings, context))
+    // Hand over if this node serves clients worse than another, or fails the path checks. An
+    // address owner doesn't, because it would take the VIP back at once.
+    if (own.lasting_disadvantage().is_some() || own.path.needs_successor(&own.settings, context))
         && own.path.may_hand_over(context.now)
         && own.priority() != ADDRESS_OWNER
         && let Some((id, ..)) =
-            choice.best(|other| choice.unready(other).is_none() && choice.may_serve(other))
+            choice.best(|other| choice.not_ready_reason(other).is_none() && choice.may_serve(other))
     {
         return Decision::HandOver(Some(id), Cause::PathFailed);
     }
     let Some(first) = choice.best(|other| choice.asks_for_vip(other)) else {
         return Decision::Keep(None);
     };
-    let next = choice.best(|other| choice.asks_for_vip(other) && choice.objection(other).is_none());
+    let next = choice
+        .best(|other| choice.asks_for_vip(other) && choice.hand_over_refusal(other).is_none());
     let next = next.unwrap_or(first);
-    choice.offer(&next, Cause::Priority, choice.objection(&next))
+    choice.offer(&next, Cause::Priority, choice.hand_over_refusal(&next))
 }
 
-/// A holder and its candidates.
+/// The inputs of a holder's choice among the candidates for its VIP.
 struct Choice<'a> {
     own: &'a Candidate,
     term: u32,
@@ -100,7 +107,7 @@ struct Choice<'a> {
 }
 
 impl<'a> Choice<'a> {
-    /// Of the accepted candidates that are alive, the one with the highest rank.
+    /// The alive candidate with the highest rank, among those for which `accepts` is true.
     fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
         let Context { members, now, .. } = *self.context;
         let alive = members
@@ -113,16 +120,16 @@ impl<'a> Choice<'a> {
         &self,
         (candidate, ..): &Advertising<'_>,
         cause: Cause,
-        objection: Option<Reason>,
+        hand_over_refusal: Option<Reason>,
     ) -> Decision {
-        let Some(reason) = objection else {
+        let Some(reason) = hand_over_refusal else {
             return Decision::HandOver(Some(*candidate), cause);
         };
         let left = self.own.failback_delay(*candidate, self.context.now);
         let seconds = left.map_or(0, |left| {
             u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX)
         });
-        Decision::Keep(Some(Objection {
+        Decision::Keep(Some(HandOverRefusal {
             candidate: *candidate,
             reason,
             seconds,
@@ -130,7 +137,7 @@ impl<'a> Choice<'a> {
     }
 
     /// Why a candidate would not acquire the VIP at once, with all its connections.
-    fn unready(&self, other @ (_, member, vip): &Advertising<'_>) -> Option<Reason> {
+    fn not_ready_reason(&self, other @ (_, member, vip): &Advertising<'_>) -> Option<Reason> {
         let Context { me, node, .. } = *self.context;
         if vip.reported_holder
             != Some(Holder {
@@ -148,7 +155,8 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Whether a candidate would get too few votes now.
+    /// Whether a candidate would get too few votes for a majority now. Always false with `quorum =
+    /// "none"`.
     fn lacks_majority(&self, &(id, member, _): &Advertising<'_>) -> bool {
         let Context {
             me,
@@ -159,7 +167,8 @@ impl<'a> Choice<'a> {
         let Some(own_list) = &node.settings.voters else {
             return false;
         };
-        // The candidate and this node vote as well.
+        // Count the votes of the members that are connected to the candidate, of the candidate
+        // itself, and of this node.
         let connected = members.connected_to(id, member, now).chain([(id, member)]);
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
         let votes = voting.map(|(id, voter)| (id, voter.voters()));
@@ -173,7 +182,11 @@ impl<'a> Choice<'a> {
         let theirs = Measured::of(other);
         !theirs.abilities.awaits_check
             && theirs
-                .lacks(own.measured(self.context), &own.settings, Counts::ALL)
+                .lacks(
+                    own.measured(self.context),
+                    &own.settings,
+                    ComparedAbilities::ALL,
+                )
                 .is_none()
             && !own.path.is_shared_with(theirs.abilities, self.context)
             && (vip.neighbour.is_some() || own.reach.neighbour.is_none())
@@ -185,23 +198,20 @@ impl<'a> Choice<'a> {
             && (vip.effective_priority > own_priority || self.rebalance_target == Some(*id))
     }
 
-    /// Why a candidate that asks for the VIP doesn't get it now.
-    fn objection(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
+    /// Why a candidate that asks for the VIP doesn't get it now; `None` if it does.
+    fn hand_over_refusal(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
         let is_better = vip.effective_priority > self.own.priority_to_exceed;
         if !is_better && self.rebalance_target != Some(*id) {
             return Some(Reason::BackendsCompared);
         }
         let is_failback = self.own.is_failback(vip.effective_priority);
-        self.unready(other).or_else(|| {
-            is_failback
-                .then(|| self.objection_to_failback(other))
-                .flatten()
-        })
+        self.not_ready_reason(other)
+            .or_else(|| is_failback.then(|| self.failback_refusal(other)).flatten())
     }
 
-    /// These limit only the moves to a node that has recovered, and not those after the holder's
-    /// own priority has dropped.
-    fn objection_to_failback(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
+    /// Why a failback to a node that has recovered has to wait. These limits don't apply to a move
+    /// after the holder's own priority has dropped.
+    fn failback_refusal(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
         let own = self.own;
         let Context { node, now, .. } = *self.context;
         if vip.path_failure.is_some()
@@ -216,8 +226,9 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Whether a member would soon take the VIP from `successor`: it is late, or may not know this
-    /// node's new hold yet.
+    /// Whether a member with a higher priority than `successor` would soon take the VIP from it, so
+    /// that the VIP would move twice. Such a member doesn't ask for the VIP yet because it is late,
+    /// or because it may not know of this node's new hold.
     fn expects_node_above(&self, successor: &VipAdvertisement) -> bool {
         let Context {
             members, node, now, ..
@@ -234,8 +245,9 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// Why an eligible node holds a VIP or doesn't, by what it and the holder advertise. With the
-/// seconds of [`Objection`]. `best_priority` is the highest one among the eligible nodes.
+/// Why an eligible node holds a VIP or doesn't, derived from what it and the holder advertise. Also
+/// returns the remaining seconds of a delayed failback, or 0. `best_priority` is the highest
+/// priority among the eligible nodes.
 pub(crate) fn reason_of(
     id: MemberId,
     vip: &VipAdvertisement,
@@ -253,11 +265,11 @@ pub(crate) fn reason_of(
         );
     };
     let reason = match (
-        holder.objection,
+        holder.hand_over_refusal,
         vip.effective_priority.cmp(&holder.effective_priority),
     ) {
         (
-            Some(Objection {
+            Some(HandOverRefusal {
                 candidate,
                 reason,
                 seconds,
@@ -269,12 +281,12 @@ pub(crate) fn reason_of(
         _ if holder_id == id => Reason::Holds,
         _ if holder.pinned => Reason::PinnedElsewhere,
         _ if vip.pinned => Reason::Pending,
-        _ if vip.is_worse => vip.restraint.unwrap_or(Reason::PathFailed),
+        _ if vip.is_worse => vip.no_preempt_reason.unwrap_or(Reason::PathFailed),
         _ if vip.path_failure.is_some() => Reason::PathFailed,
         (_, Ordering::Less) => Reason::LowerPriority,
         (_, Ordering::Equal) => Reason::EqualPriority,
-        (Some(_), Ordering::Greater) => vip.restraint.unwrap_or(Reason::NotFirst),
-        (None, Ordering::Greater) => vip.restraint.unwrap_or(Reason::Pending),
+        (Some(_), Ordering::Greater) => vip.no_preempt_reason.unwrap_or(Reason::NotFirst),
+        (None, Ordering::Greater) => vip.no_preempt_reason.unwrap_or(Reason::Pending),
     };
     (reason, 0)
 }

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   the operator's node                       every other node
-//!   checks its files    ── Step::Check ──>    reads and checks its files, and stores them
+//!   checks its files    ── Check ────────>    reads and checks its files, and stores them
 //!                       <── Answer ───────
-//!   no node refuses     ── Step::Apply ──>    applies the stored files
+//!   no node refuses     ── Apply ────────>    applies the stored files
 //!                       <── Answer ───────
 //!   applies its files
 //! ```
@@ -24,7 +24,9 @@ use tokio::time::{Instant, sleep};
 use crate::background::inbox::Notification;
 use crate::background::reload::{Reloads, no_answer};
 use crate::cluster::gossip_keys;
-use crate::cluster::reload_messages::{Answer, Member, Outcome, Request, Requests, Step, View};
+use crate::cluster::reload_messages::{
+    Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
+};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
@@ -33,22 +35,24 @@ use chinthe_report::status::copy_command;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::random;
 
-/// How long the other nodes may need for a step.
+/// How long the other nodes may take to answer the check step or the apply step of a reload.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Files that this node can apply.
-struct Checked {
+/// Configuration files that have passed this node's checks, and wait for the apply step.
+struct CheckedFiles {
     files: Files,
     config: Config,
     digest: String,
     read_at: Instant,
 }
 
-/// Both sides of a reload of the cluster.
+/// Both roles in `chinthe reload --cluster`: the node that sends the requests, and a node that
+/// answers them.
 pub(crate) struct ClusterReload<'a> {
     reloads: &'a Reloads,
-    /// When the files of the latest reload were read. Older ones must not replace them.
+    /// When the files of the latest reload were read. Files that were read earlier are stale, and
+    /// are read again before they are applied.
     latest_read: Cell<Instant>,
 }
 
@@ -60,7 +64,8 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    /// This node alone reloads now.
+    /// Marks the files that were checked for a cluster reload as stale, because a local reload is
+    /// about to apply newer ones.
     pub(crate) fn discard_checked_files(&self) {
         self.latest_read.set(Instant::now());
     }
@@ -77,12 +82,12 @@ impl<'a> ClusterReload<'a> {
             .emit();
         })?;
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
-        // This request stays published, for nodes that receive it late.
+        // The apply request stays in gossip afterwards, for nodes that receive it late.
         let mut applied = self
             .collect(
-                Request {
+                StepRequest {
                     id,
-                    step: Step::Apply,
+                    step: ReloadStep::Apply,
                 },
                 expected.keys(),
             )
@@ -108,8 +113,8 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    /// The nodes whose checked files have another `admin.listen` or `admin.socket`. That is
-    /// allowed, but can be a mistake.
+    /// The nodes whose checked files have another `admin.listen` or `admin.socket` than `config`.
+    /// That is allowed, but can be a mistake.
     async fn nodes_with_other_admin_listeners(
         &self,
         config: &Config,
@@ -121,12 +126,13 @@ impl<'a> ClusterReload<'a> {
             .collect())
     }
 
-    /// Returns this node's files, and the digests of the other nodes' files.
+    /// Runs the check step on all nodes. Returns this node's checked files, and the digest of each
+    /// other node's files.
     async fn check_all(
         &self,
         id: u64,
         without: &[String],
-    ) -> Result<(Checked, BTreeMap<String, String>), ErrorReport> {
+    ) -> Result<(CheckedFiles, BTreeMap<String, String>), ErrorReport> {
         let own = self.check().await?;
         let mut members = self.view().await?.members;
         let is_known = |name: &&String| {
@@ -141,9 +147,9 @@ impl<'a> ClusterReload<'a> {
         members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
         let mut checked = self
             .collect(
-                Request {
+                StepRequest {
                     id,
-                    step: Step::Check,
+                    step: ReloadStep::Check,
                 },
                 members.keys(),
             )
@@ -151,7 +157,8 @@ impl<'a> ClusterReload<'a> {
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut dead = Vec::new();
         for ((name, outcome), member) in checked.iter_mut().zip(members.values()) {
-            // Configurations that differ already may do so on purpose.
+            // A different file is an error only on a node that runs the same configuration as this
+            // one. Running configurations that differ may do so on purpose.
             if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest)
             {
                 *outcome = Err("its configuration file differs from that of this node".into());
@@ -187,7 +194,7 @@ impl<'a> ClusterReload<'a> {
     /// Publishes a request, and returns an outcome for each of the nodes.
     async fn collect(
         &self,
-        request: Request,
+        request: StepRequest,
         nodes: impl Iterator<Item = &String>,
     ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
         self.publish(gossip_keys::reload_request(Some(request)));
@@ -216,10 +223,10 @@ impl<'a> ClusterReload<'a> {
         Ok(outcomes)
     }
 
-    /// Answers the requests of other nodes until the driver ends.
+    /// Answers the reload requests of other nodes until the driver ends.
     pub(crate) async fn answer_requests(&self, mut requests: watch::Receiver<Requests>) {
         let mut answered = Requests::new();
-        let mut stored: BTreeMap<u64, Checked> = BTreeMap::new();
+        let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
             let current = requests.borrow_and_update().clone();
             stored.retain(|id, _| current.values().any(|request| request.id == *id));
@@ -231,16 +238,17 @@ impl<'a> ClusterReload<'a> {
                 .filter(|(name, request)| answered.get(*name) != Some(request))
             {
                 let outcome = match (request.step, stored.remove(&request.id)) {
-                    (Step::Check, _) => self
+                    (ReloadStep::Check, _) => self
                         .check()
                         .await
                         .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
-                    (Step::Apply, Some(checked)) => self
+                    (ReloadStep::Apply, Some(checked)) => self
                         .apply(checked, format!("operator on {name}"))
                         .await
                         .map(|reloaded| reloaded.config),
-                    // This daemon has started after the check, and has read its files then.
-                    (Step::Apply, None) => self.view().await.map(|view| view.digest),
+                    // No checked files are stored, so this daemon has started after the check step.
+                    // It has read its files at that start.
+                    (ReloadStep::Apply, None) => self.view().await.map(|view| view.digest),
                 };
                 let outcome = outcome.map_err(|refused| refused.first_message().to_owned());
                 let admin_listeners = stored
@@ -259,11 +267,11 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn check(&self) -> Result<Checked, ErrorReport> {
+    async fn check(&self) -> Result<CheckedFiles, ErrorReport> {
         let read_at = Instant::now();
         let files = self.reloads.read().await?;
         let (config, digest) = self.reloads.try_out(files.clone()).await?;
-        Ok(Checked {
+        Ok(CheckedFiles {
             files,
             config,
             digest,
@@ -271,7 +279,7 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    async fn apply(&self, mut checked: Checked, by: String) -> ReloadResult {
+    async fn apply(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
         if checked.read_at < self.latest_read.get() {
             checked = self.check().await?;
         }
@@ -312,7 +320,8 @@ fn is_removed_by(new: &Config, member: &Member) -> bool {
             .all(|host| !member.hosts.contains(&host))
 }
 
-/// The digest of each node, or a report with the errors of all nodes.
+/// Returns the configuration digest of each node or, if any node has failed, a report with all
+/// errors.
 fn digests(
     outcomes: BTreeMap<String, Outcome>,
     hint: &str,

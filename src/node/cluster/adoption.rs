@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::setup::Node;
+use crate::setup::{Node, is_held_here};
 use chinthe_config::{Config, ErrorReport, Failure};
 use chinthe_core::{Core, Input, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
@@ -27,21 +27,23 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
 use chinthe_wire::vip_id;
 
-/// keepalived has to answer this often. One answer could be a regular advertisement.
+/// How often `chinthe adopt` tests that keepalived answers a VRRP resignation. A single answer
+/// could be a regular advertisement that has arrived by chance.
 const TESTS: u32 = 3;
 const ANSWER_TIME: Duration = Duration::from_millis(200);
-/// For all other steps. Longer than keepalived's usual intervals, so that an error can name the
-/// difference.
+/// The timeout of each step of `chinthe adopt` except `Testing`. It is longer than keepalived's
+/// usual advertisement intervals, so that an advertisement arrives and the error can name the
+/// setting that differs.
 const STEP_TIME: Duration = Duration::from_millis(2500);
 const RETRY_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct Adoption {
     routers: BTreeMap<VipId, Router>,
-    request: Option<Request>,
+    request: Option<Migration>,
 }
 
-/// The virtual router of one VIP.
+/// The VRRP virtual router of one VIP.
 #[derive(Default)]
 struct Router {
     socket: Option<VrrpSocket>,
@@ -49,23 +51,24 @@ struct Router {
     opening: Option<JoinHandle<io::Result<OwnedFd>>>,
     /// When and why the socket has failed.
     failure: Option<(Time, String)>,
-    /// `None` while this node does not advertise.
+    /// When the next VRRP advertisement is due. `None` while this node does not advertise.
     advertise_at: Option<Time>,
-    /// What has arrived since this node last resigned, or the last difference before that.
+    /// `Ok` if a matching VRRP advertisement has arrived since this node last resigned. `Err` names
+    /// the setting in which the last advertisement differed from this node's.
     received: Option<Result<(), &'static str>>,
 }
 
-struct Request {
+struct Migration {
     name: String,
-    /// The VIP with its whole group.
+    /// The VIP that the operator has named, and the other VIPs of its group.
     vips: Vec<VipId>,
-    step: Step,
+    step: MigrationStep,
     ends_at: Time,
     answer: oneshot::Sender<AdoptResult>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
+enum MigrationStep {
     Testing { number: u32 },
     Acquiring,
     Displacing,
@@ -98,7 +101,8 @@ impl Router {
         }
     }
 
-    /// The interface may have been replaced, so another socket follows.
+    /// Logs a socket error and closes the socket. A new one is opened after `RETRY_TIME`, because
+    /// the interface may have been replaced.
     fn fail(&mut self, error: String, now: Time) {
         if self
             .failure
@@ -113,8 +117,8 @@ impl Router {
 
     fn resign(&mut self, now: Time) {
         self.read();
-        // A difference still counts: keepalived may send nothing more while it receives
-        // advertisements that it refuses.
+        // Forget a matching advertisement, but keep a mismatch for the error message. keepalived
+        // may send nothing more while it receives advertisements that it refuses.
         self.received = self.received.filter(Result::is_err);
         self.advertise_at = None;
         self.send(RESIGNED, now);
@@ -130,7 +134,7 @@ impl Router {
 }
 
 impl Adoption {
-    /// Begins an operator's request, or refuses it. Returns the inputs for the core.
+    /// Begins an operator's `chinthe adopt`, or refuses it. Returns the inputs for the core.
     pub(crate) fn begin(
         &mut self,
         request: AdoptRequest,
@@ -144,16 +148,16 @@ impl Adoption {
                 vips
             }
             outcome => {
-                // Fails if the client has closed its connection.
+                // The send fails only if the admin client has disconnected.
                 let _ = answer
                     .send(outcome.map(|_| format!("chinthe holds `{}` already", request.vip)));
                 return Vec::new();
             }
         };
         let (step, time) = if request.undo {
-            (Step::Offering, STEP_TIME)
+            (MigrationStep::Offering, STEP_TIME)
         } else {
-            (Step::Testing { number: 1 }, ANSWER_TIME)
+            (MigrationStep::Testing { number: 1 }, ANSWER_TIME)
         };
         let inputs = vips
             .iter()
@@ -163,7 +167,7 @@ impl Adoption {
             })
             .collect();
         self.routers_of(&vips).for_each(|router| router.resign(now));
-        self.request = Some(Request {
+        self.request = Some(Migration {
             name: request.vip,
             vips,
             step,
@@ -173,7 +177,7 @@ impl Adoption {
         inputs
     }
 
-    /// The VIPs that a request moves.
+    /// Checks that this node can carry out `chinthe adopt` now. Returns the VIPs that would move.
     fn check(
         &self,
         request: &AdoptRequest,
@@ -224,7 +228,7 @@ impl Adoption {
                 "try again in a few seconds",
             );
         }
-        if core.obstacle_to(id).is_some() {
+        if core.ineligibility(id).is_some() {
             return refusal(
                 &format!("this node can't hold `{name}`"),
                 &format!("`chinthe explain {name}` shows why"),
@@ -251,7 +255,7 @@ impl Adoption {
         Ok(group.map(|vip| vip.id).collect())
     }
 
-    /// Opens and closes sockets as the configuration requires.
+    /// Opens and closes VRRP sockets as the configuration requires.
     pub(crate) fn update_sockets(&mut self, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         let mut before = std::mem::take(&mut self.routers);
         for vip in &node.config.vips {
@@ -286,8 +290,8 @@ impl Adoption {
         }
     }
 
-    /// Sends the advertisements that are due, and continues a request. The control loop runs often
-    /// enough for both.
+    /// Sends the VRRP advertisements that are due, and continues a running `chinthe adopt`. No
+    /// timer is needed, because the control loop calls this often enough.
     pub(crate) fn update(&mut self, core: &Core, now: Time) -> Vec<Input> {
         for (vip, router) in &mut self.routers {
             let request = self
@@ -295,12 +299,15 @@ impl Adoption {
                 .as_ref()
                 .filter(|request| request.vips.contains(vip));
             let is_master = match request.map(|request| request.step) {
-                Some(Step::Displacing) => true,
-                Some(Step::Offering) => false,
-                Some(Step::Testing { .. } | Step::Acquiring) | None => is_held_here(core, *vip),
+                Some(MigrationStep::Displacing) => true,
+                Some(MigrationStep::Offering) => false,
+                Some(MigrationStep::Testing { .. } | MigrationStep::Acquiring) | None => {
+                    is_held_here(core, *vip)
+                }
             };
             if !is_master {
-                // Without a successor, keepalived should not wait for three intervals.
+                // If no other chinthe node can take the VIP, send a VRRP resignation, so that
+                // keepalived takes over without waiting for three intervals.
                 if router.advertise_at.take().is_some()
                     && core
                         .members()
@@ -320,7 +327,7 @@ impl Adoption {
         };
         let step = request.step;
         if let Some(result) = self.advance(&mut request, core, now) {
-            // Fails if the client has closed its connection.
+            // The send fails only if the admin client has disconnected.
             let _ = request.answer.send(result);
             return request
                 .vips
@@ -332,7 +339,8 @@ impl Adoption {
                 .collect();
         }
         let request = self.request.insert(request);
-        let has_passed_tests = request.step == Step::Acquiring && step != Step::Acquiring;
+        let has_passed_tests =
+            request.step == MigrationStep::Acquiring && step != MigrationStep::Acquiring;
         request
             .vips
             .iter()
@@ -341,9 +349,9 @@ impl Adoption {
             .collect()
     }
 
-    /// Returns the result when the request has ended.
-    fn advance(&mut self, request: &mut Request, core: &Core, now: Time) -> Option<AdoptResult> {
-        let Request {
+    /// Moves a running `chinthe adopt` to its next step. Returns the result when it has ended.
+    fn advance(&mut self, request: &mut Migration, core: &Core, now: Time) -> Option<AdoptResult> {
+        let Migration {
             name,
             vips,
             step,
@@ -360,24 +368,24 @@ impl Adoption {
             .count();
         let next = "stop keepalived on all nodes before you remove `vrrp`";
         match *step {
-            Step::Testing { number: TESTS } if is_answered => {
-                *step = Step::Acquiring;
+            MigrationStep::Testing { number: TESTS } if is_answered => {
+                *step = MigrationStep::Acquiring;
                 *ends_at = now + STEP_TIME;
             }
-            Step::Testing { number } if is_answered => {
+            MigrationStep::Testing { number } if is_answered => {
                 self.routers_of(vips).for_each(|router| router.resign(now));
-                *step = Step::Testing { number: number + 1 };
+                *step = MigrationStep::Testing { number: number + 1 };
                 *ends_at = now + ANSWER_TIME;
             }
-            Step::Acquiring if held == vips.len() => {
+            MigrationStep::Acquiring if held == vips.len() => {
                 return Some(Ok(format!("chinthe holds `{name}`; {next}")));
             }
-            Step::Displacing if held == vips.len() => {
+            MigrationStep::Displacing if held == vips.len() => {
                 return Some(Ok(format!(
                     "chinthe holds `{name}`, after a short gap without a holder; {next}"
                 )));
             }
-            Step::Offering
+            MigrationStep::Offering
                 if held == 0 && vips.iter().all(|vip| core.is_address_answered(*vip)) =>
             {
                 return Some(Ok(format!(
@@ -385,17 +393,17 @@ impl Adoption {
                 )));
             }
             _ if now < *ends_at => {}
-            Step::Testing { .. } => {
-                *step = Step::Displacing;
+            MigrationStep::Testing { .. } => {
+                *step = MigrationStep::Displacing;
                 *ends_at = now + STEP_TIME;
             }
-            Step::Acquiring => {
+            MigrationStep::Acquiring => {
                 return Some(refusal(
                     &format!("this node could not acquire `{name}`"),
                     "see its log",
                 ));
             }
-            Step::Displacing => {
+            MigrationStep::Displacing => {
                 let reason = self
                     .routers_of(vips)
                     .find_map(|router| router.received?.err());
@@ -406,7 +414,7 @@ impl Adoption {
                     hint,
                 ));
             }
-            Step::Offering => {
+            MigrationStep::Offering => {
                 let hint = "start keepalived on another node, and wait until its state is BACKUP";
                 return Some(refusal(&format!("keepalived has not taken `{name}`"), hint));
             }
@@ -420,10 +428,6 @@ impl Adoption {
             .filter(|(vip, _)| vips.contains(vip))
             .map(|(_, router)| router)
     }
-}
-
-fn is_held_here(core: &Core, vip: VipId) -> bool {
-    core.vip(vip).is_some_and(|vip| vip.hold_until().is_some())
 }
 
 fn refusal<T>(message: &str, hint: &str) -> Result<T, ErrorReport> {

@@ -21,7 +21,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::{PollFd, PollFlags};
 use rustix::process::geteuid;
 use tokio::sync::oneshot;
 
@@ -38,19 +38,18 @@ use crate::setup::listeners::Opened;
 use crate::setup::settings::core_settings;
 use crate::setup::validation::Valid;
 use crate::setup::voters::RunningVoters;
-use crate::setup::{Node, vip_addresses};
-use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Reason, Replaced, Requester};
+use crate::setup::{Node, is_held_here};
+use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Replaced, Requester, StartReason};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
-use chinthe_core::round::{Round, Step};
-use chinthe_core::supervisor::Action;
-use chinthe_core::{
-    self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipId, VipState,
-};
+use chinthe_core::round::{Round, RoundStep};
+use chinthe_core::supervisor::SupervisorAction;
+use chinthe_core::{self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipState};
 use chinthe_health::HealthReport;
 use chinthe_privileged::forwarding::ForwarderReport;
 use chinthe_privileged::guard::{Order, clock};
 use chinthe_privileged::launcher::Launcher;
+use chinthe_privileged::launcher::channel::poll_for;
 use chinthe_proxy::Forwarded;
 use chinthe_report::admin::{
     OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
@@ -60,7 +59,7 @@ use chinthe_wire::seal::Channel;
 
 /// The number of packets from the guard that are handled before the loop turns to its other inputs.
 const READ_LIMIT: usize = 256;
-/// How soon the node stops after its launcher.
+/// How often the daemon checks whether `SIGSTOP` has stopped its launcher.
 const LAUNCHER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long gossip may take to tell all members that this node leaves.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -85,27 +84,29 @@ pub(super) struct Driver {
 }
 
 /// Why the control loop has ended.
-pub(super) enum End {
-    /// The node has stopped; with the reason if no operator has stopped it.
+pub(super) enum DriverExit {
+    /// The node has stopped. The `Failure` is the error that stopped it, and is `None` after an
+    /// operator's stop.
     Stopped(Option<Failure>, OldDaemons),
-    /// A new daemon continues.
+    /// A new daemon has taken over from this one.
     Replaced(Box<Replaced>),
-    /// This is a new daemon, and the old one continues.
+    /// This daemon was started for an upgrade but has not taken over. The old daemon continues.
     Unused,
 }
 
-/// The node is stopping.
+/// The state of a node that is shutting down.
 pub(super) struct Stop {
     /// Why the node can't continue, if no operator has stopped it.
     error: Option<Failure>,
-    /// Lasts until the driver has ended.
+    /// Keeps the tracing span `node.stop` open until the driver has ended.
     _span: tracing::Span,
 }
 
 impl Driver {
     /// Runs the loop. A new daemon first takes over from the old one.
-    pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> End {
-        // The outputs wait: a new daemon must send nothing before it has the state.
+    pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> DriverExit {
+        // Record the inputs without carrying out the core's outputs: during an upgrade, the new
+        // daemon must send nothing before it has the old daemon's state.
         for input in self.services.listening_changes(&self.core, &self.node) {
             self.core.record(input, clock::now());
         }
@@ -113,13 +114,14 @@ impl Driver {
             inheritance.map(|inheritance| upgrade::take_over(&mut self, inheritance))
         {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
-            return End::Unused;
+            return DriverExit::Unused;
         }
-        // A daemon without an old one begins with its own events.
+        // Start storing events. After an upgrade this has no effect, because `take_over` has
+        // already passed in the old daemon's events.
         self.report.events.inherit(String::new());
         self.services.update_pools(&self.core, &self.node);
         self.carry_out_outputs();
-        // Reports that arrived while the node started do not wake the loop.
+        // Read the guard's reports that arrived during the start, because they don't wake the loop.
         self.read_guard();
         self.publish_snapshot();
         self.admin.pause.send_replace(false);
@@ -131,17 +133,17 @@ impl Driver {
                 has_left_gossip,
                 clock::now(),
             ) {
-                Step::Paused(late) => self.report_pause(late),
-                Step::ReadGuard => self.read_guard(),
-                Step::ReadPeers => self.read_peers(),
-                Step::ReadOthers => {
+                RoundStep::Paused(late) => self.report_pause(late),
+                RoundStep::ReadGuard => self.read_guard(),
+                RoundStep::ReadPeers => self.read_peers(),
+                RoundStep::ReadOthers => {
                     self.read_inbox();
                     self.update_services();
                     self.check_sync();
                     self.check_address();
                 }
-                Step::Output(output) => self.carry_out(output),
-                Step::SendOrders => {
+                RoundStep::Output(output) => self.carry_out(output),
+                RoundStep::SendOrders => {
                     self.carry_out_outputs();
                     if self
                         .services
@@ -151,8 +153,8 @@ impl Driver {
                         self.services.update_pools(&self.core, &self.node);
                     }
                 }
-                Step::Guard(action) => self.supervise_guard(action),
-                Step::Report => {
+                RoundStep::Guard(action) => self.supervise_guard(action),
+                RoundStep::Report => {
                     self.update_adoption();
                     self.health.repeat_notify(&self.core, &self.node);
                     self.look_for_causes();
@@ -161,13 +163,13 @@ impl Driver {
                         .systemd
                         .tick(self.stop.is_some(), self.round.woke_at());
                     if let Some((new, reason)) = upgrade::continue_attempt(&mut self) {
-                        return End::Replaced(Box::new(upgrade::retire(self, new, reason)));
+                        return DriverExit::Replaced(Box::new(upgrade::retire(self, new, reason)));
                     }
                 }
-                Step::CloseListeners => self.services.proxy.close_listeners(),
-                Step::LeaveGossip => self.network.gossip.leave(LEAVE_TIMEOUT),
-                Step::Exit => break,
-                Step::Sleep(deadline) => {
+                RoundStep::CloseListeners => self.services.proxy.close_listeners(),
+                RoundStep::LeaveGossip => self.network.gossip.leave(LEAVE_TIMEOUT),
+                RoundStep::Exit => break,
+                RoundStep::Sleep(deadline) => {
                     self.guard.send_orders();
                     self.wait(
                         self.services
@@ -181,13 +183,13 @@ impl Driver {
         self.guard.stop();
         self.services.forwarding.stop();
         self.services.proxy.close_listeners();
-        // Connections through the VIPs have had their time, or their packets now reach another
-        // node.
+        // End the connections through the VIPs. Their drain time is over, or their packets now
+        // reach another node.
         self.services
-            .abandon_connections(&vip_addresses(&self.node.config));
-        // Other nodes continue them.
+            .abandon_connections(&self.node.config.vip_addresses());
+        // Stop counting the connections that the kernel forwards: other nodes continue them.
         self.services.proxy.set_forwarded(Forwarded::default());
-        End::Stopped(
+        DriverExit::Stopped(
             self.stop.and_then(|stop| stop.error),
             self.services.old_daemons,
         )
@@ -201,14 +203,9 @@ impl Driver {
         let mut polled: Vec<_> = sockets
             .map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN))
             .collect();
-        let left = deadline.since(clock::now());
-        let timeout = Timespec {
-            tv_sec: left.as_secs() as i64,
-            tv_nsec: left.subsec_nanos().into(),
-        };
         // A signal interrupts the wait. That does no harm: the loop reads everything after each
         // wait.
-        let _ = poll(&mut polled, Some(&timeout));
+        let _ = poll_for(&mut polled, deadline.since(clock::now()));
         let now = clock::now();
         if now >= deadline {
             self.report
@@ -220,8 +217,8 @@ impl Driver {
         }
     }
 
-    /// Stands still while the launcher is stopped, so that an operator can stop the whole node with
-    /// `SIGSTOP`, as one without a launcher. The guard then gives the VIPs away.
+    /// Blocks the control loop while the launcher is stopped, so that `SIGSTOP` to the main process
+    /// stops the whole node. The guard then sees a hung daemon and gives up the VIPs.
     fn stop_with_launcher(&mut self) {
         let now = clock::now();
         if now < self.check_launcher_at {
@@ -233,7 +230,8 @@ impl Driver {
         self.check_launcher_at = now + LAUNCHER_CHECK_INTERVAL;
     }
 
-    /// The other threads and processes may have paused, too.
+    /// Reports that the control loop has woken `late`. The proxy workers and the forwarder may have
+    /// been paused too, so their hang timeouts start again.
     fn report_pause(&mut self, late: Duration) {
         let now = self.round.woke_at();
         self.report
@@ -324,7 +322,8 @@ impl Driver {
             self.begin_stop(Some(error));
         }
         self.services.forwarding.forget_local_addresses();
-        // Clients that wait because there was no route try again.
+        // Updating the pools makes the proxy retry the clients that wait because there was no route
+        // to a backend.
         self.services.has_outdated_pools = true;
     }
 
@@ -358,7 +357,8 @@ impl Driver {
         self.carry_out(Output::Advertise(advertisement));
     }
 
-    /// A starting node takes no VIP before it has the health views and overrides of its peers.
+    /// Tells the core when the health views and overrides of the peers have arrived. A starting
+    /// node takes no VIP before that.
     fn check_sync(&mut self) {
         if self
             .network
@@ -411,7 +411,7 @@ impl Driver {
         self.handle_all(inputs);
     }
 
-    fn supervise_guard(&mut self, action: Action) {
+    fn supervise_guard(&mut self, action: SupervisorAction) {
         if self.guard.carry_out(action, &mut self.core) {
             self.guard.set_peers(self.network.peers.addresses());
         }
@@ -443,7 +443,8 @@ impl Driver {
                     }
                 }
                 Notification::Seed { name, addresses } => self.network.add_seed(name, addresses),
-                // The client has given up, and was told that nothing has changed.
+                // Skip the override if the request has timed out, because the client was told that
+                // nothing has changed.
                 Notification::SetOverride { answer, .. } if answer.is_closed() => {}
                 Notification::SetOverride {
                     request,
@@ -451,8 +452,8 @@ impl Driver {
                     answer,
                     span,
                 } => {
-                    // By reference: this may be the last handle of the parent, if the client has
-                    // closed its connection.
+                    // Pass the parent span by reference, so that it stays open. If the client has
+                    // disconnected, `span` is its last handle.
                     let _span = tracing::info_span!(parent: &span, "driver.said").entered();
                     let outcome = self.set_override(&request, &operator);
                     self.answer(Some(answer), outcome);
@@ -465,14 +466,14 @@ impl Driver {
                         let in_use = self.services.listeners.in_use();
                         (self.node.clone(), in_use, self.voters())
                     };
-                    // Fails if the background thread has ended.
+                    // The send fails only if the background thread has ended.
                     let _ = answer.send(self.check_can_change().map(|()| current()));
                 }
                 Notification::StartNewDaemon(reason) => upgrade::start_attempt(self, reason),
                 Notification::Reload(checked, requester) => self.reload(checked, requester),
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
-                    // Fails if the background thread has ended.
+                    // The send fails only if the background thread has ended.
                     let _ = answer.send(self.network.cluster.reload_view(
                         &self.core,
                         &self.node,
@@ -491,7 +492,7 @@ impl Driver {
                     self.handle_all(inputs);
                 }
                 Notification::ListOldConnections(service, answer) => {
-                    // Fails if the client has closed its connection.
+                    // The send fails only if the admin client has disconnected.
                     let _ = answer.send(self.services.old_daemons.request_lists(service));
                 }
                 Notification::Refresh(answer) => self.report.status.request(Some(answer)),
@@ -525,7 +526,8 @@ impl Driver {
                 return;
             }
             HealthReport::EmptyFile { check } => {
-                // The last result stays, also that of the daemon before an upgrade.
+                // An empty check file keeps the last result, even one from before an upgrade. If
+                // there is no result yet, the check passes.
                 if core.check_result(check).verdict == core::Verdict::Unknown {
                     self.handle_health(HealthReport::Command {
                         check,
@@ -538,8 +540,8 @@ impl Driver {
                 return self.health.handle_notified(&change, failure);
             }
             HealthReport::Path { number, outcome } => {
-                // A failure can end with a hand-over before the next regular snapshot, and the log
-                // has to name it.
+                // Take a snapshot now. A failed path check can move the VIP before the next regular
+                // snapshot, and the failure would then be missing from the log.
                 self.report.status.request(None);
                 Some(Input::PathChecked {
                     number,
@@ -550,7 +552,8 @@ impl Driver {
         self.handle_all(Vec::from_iter(input));
     }
 
-    /// Returns all overrides of the same target that are then in force.
+    /// Sets an operator's override. Returns all overrides of the same target that are then in
+    /// force.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
         let target = overrides::check(&self.core, &self.node, request)?;
         let now = clock::now();
@@ -653,6 +656,7 @@ impl Driver {
                 });
                 self.health.checks.check_paths(checks.collect());
             }
+            Output::ResetClients(list) => self.guard.order(&Order::ResetClients(list)),
             Output::TryNeighbour { vip, address } => {
                 self.guard.order(&Order::TryNeighbour(vip, address));
             }
@@ -694,7 +698,8 @@ impl Driver {
         }
     }
 
-    /// A due deadline of the core, for example a takeover, comes before gossip and reports.
+    /// Publishes gossip values, log lines and the snapshot. If a deadline of the core is due, for
+    /// example a takeover, this waits for a later round, unless the snapshot is overdue.
     fn report_if_idle(&mut self) {
         let now = clock::now();
         if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
@@ -740,9 +745,11 @@ impl Driver {
         );
     }
 
-    /// Answers an operator. The status comes first, so that the client finds its change there.
+    /// Replies to an operator's request. A new snapshot is published first, so that the client's
+    /// next status query shows the change.
     fn answer<T>(&mut self, client: Option<oneshot::Sender<T>>, outcome: T) {
-        // Operators are served after the guard's reports and the messages of this round are read.
+        // It is safe to decide in the middle of a round, because the guard's reports and the peers'
+        // messages are read before the operators' requests.
         self.core.decide(self.round.woke_at());
         self.carry_out_outputs();
         if self.services.has_outdated_pools {
@@ -750,29 +757,28 @@ impl Driver {
         }
         self.report_changes();
         self.publish_snapshot();
-        // Fails if the client has closed its connection. The log has the result.
+        // The send fails only if the admin client has disconnected. The log has the result.
         let _ = client.map(|client| client.send(outcome));
     }
 
-    /// Lets the guard look for faults that only the status shows: a firewall that fails path
-    /// checks, and another machine that uses a held VIP. That one may be silent until it is asked.
+    /// Asks the guard for two diagnoses that only the status uses: which firewall chains may drop
+    /// failing path checks, and whether another machine uses a VIP that this node holds. Such a
+    /// machine may stay silent until it gets an ARP or ND probe.
     fn look_for_causes(&mut self) {
         let now = clock::now();
         if self.services.paths.are_chains_due(&self.core, now) {
             self.guard.order(&Order::ListDroppingChains);
         }
-        let is_held = |vip: &VipId| {
-            self.core
-                .vip(*vip)
-                .is_some_and(|vip| vip.hold_until().is_some())
-        };
+
         let probed = self
             .node
             .config
             .vips
             .iter()
             .filter(|vip| vip.probe == ProbeMethod::Arp);
-        let held = probed.map(|vip| vip.id).filter(is_held);
+        let held = probed
+            .map(|vip| vip.id)
+            .filter(|vip| is_held_here(&self.core, *vip));
         if let Some(vip) = self.report.incidents.next_probe(held, now) {
             self.guard
                 .order_vip(vip, VipOrder::Probe(ProbeTarget::ALL, now));
@@ -781,7 +787,8 @@ impl Driver {
 
     // Reloads.
 
-    /// Checks that the configuration can change now.
+    /// Fails while the daemon is stopping or a new daemon is starting, because the configuration
+    /// must not change then.
     fn check_can_change(&self) -> Result<(), ErrorReport> {
         if self.stop.is_some() {
             return Err(Failure::new(
@@ -802,7 +809,8 @@ impl Driver {
         RunningVoters::of(&self.node.config, &self.core, clock::now())
     }
 
-    /// Repeats a reload when the start of a new daemon is over. False if none is starting.
+    /// If a new daemon is starting, schedules a reload for the end of that attempt and returns
+    /// true.
     fn postpone_reload(&mut self) -> bool {
         self.upgrade
             .as_mut()
@@ -823,7 +831,7 @@ impl Driver {
             }) => {
                 return upgrade::start_attempt(
                     self,
-                    Reason::Replace {
+                    StartReason::Replace {
                         changed: Some(changed),
                         requester,
                     },
@@ -875,7 +883,8 @@ impl Driver {
         if config == self.node.config && short_digest == self.node.digest {
             return reloaded;
         }
-        // The node's address may have changed since the check, so its identity stays.
+        // Keep the running identity instead of the one in `valid`, because the node's address may
+        // have changed since the files were checked.
         let before = std::mem::replace(&mut self.node.config, config);
         self.node.digest = short_digest;
         let Self {
@@ -898,8 +907,8 @@ impl Driver {
         report.incidents.retain(core);
         self.health.reload(&node.config, core);
 
-        let mut removed = vip_addresses(&before);
-        let addresses = vip_addresses(&node.config);
+        let mut removed = before.vip_addresses();
+        let addresses = node.config.vip_addresses();
         removed.retain(|address| !addresses.contains(address));
         if !removed.is_empty() {
             services.abandon_connections(&removed);
@@ -925,7 +934,8 @@ impl Driver {
                 _span: tracing::info_span!(parent: None, "node.stop"),
             });
         } else if error.is_some() {
-            // Only an operator can end the draining.
+            // A second `Input::Shutdown` cuts the draining short. An operator's second signal may
+            // do that, but an error may not.
             return;
         }
         self.handle(Input::Shutdown);

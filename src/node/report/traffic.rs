@@ -11,21 +11,22 @@ use chinthe_wire::member_id;
 
 /// A backend is silent after this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
-/// The shortest time from the end of the first of these connections to the end of the last one. A
-/// single burst, such as that of a port scanner, is shorter.
+/// To make a backend silent, its unanswered connections must be spread over at least this time.
+/// That excludes a single burst, such as that of a port scanner.
 const SILENT_TIME: Duration = Duration::from_secs(10);
 
 /// What the proxy's counters have shown lately.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficWatch {
-    /// When each backend has lately had as many connections as it may have.
+    /// When each backend was last seen at its `max_connections`. Old entries are removed.
     pub(crate) full_backends: BTreeMap<BackendId, Time>,
-    /// When file descriptors or memory were last missing.
+    /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
-    /// Only for backends that have left a connection without a reply.
+    /// The tracking of unanswered connections, for each backend that has ever left one without a
+    /// reply.
     silences: BTreeMap<BackendId, Silence>,
-    /// The VIPs whose clients this node got at the last update.
+    /// The VIPs whose clients this node served at the last update.
     served: BTreeSet<VipId>,
 }
 
@@ -53,15 +54,15 @@ impl TrafficWatch {
                     let silence = self.silences.entry(backend.id).or_default();
                     silence.update(counted, now);
                     if !service.replies {
-                        silence.row = None;
+                        silence.streak = None;
                     }
                 }
             }
         }
     }
 
-    /// Ends the rows that no reply could end any more: those of backends that get no clients, and all
-    /// of them when a VIP has left this node.
+    /// Resets the count of unanswered connections where no reply could reset it any more: for
+    /// backends that get no clients, and for all backends when a VIP has left this node.
     pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config, node: &str) {
         let me = member_id(node);
         let vips = core.vips().iter();
@@ -73,7 +74,7 @@ impl TrafficWatch {
         );
         let has_lost_vip = !before.is_subset(&self.served);
         for service in &config.services {
-            if !self.has_row_in(service) {
+            if !self.has_streak_in(service) {
                 continue;
             }
             let in_use = core.pool(service.id).unwrap_or_default().backends_in_use();
@@ -81,39 +82,40 @@ impl TrafficWatch {
                 if let Some(silence) = self.silences.get_mut(&backend.id)
                     && (has_lost_vip || !in_use.contains(&backend.id))
                 {
-                    silence.row = None;
+                    silence.streak = None;
                 }
             }
         }
     }
 
-    fn has_row_in(&self, service: &config::Service) -> bool {
+    fn has_streak_in(&self, service: &config::Service) -> bool {
         let mut backends = service.backends.iter();
-        backends.any(|backend| self.row(backend.id).is_some())
+        backends.any(|backend| self.streak(backend.id).is_some())
     }
 
-    fn row(&self, backend: BackendId) -> Option<Row> {
-        self.silences.get(&backend)?.row
+    fn streak(&self, backend: BackendId) -> Option<Streak> {
+        self.silences.get(&backend)?.streak
     }
 
     pub(crate) fn is_silent(&self, backend: BackendId) -> bool {
-        self.row(backend).is_some_and(|row| {
-            row.connections >= SILENT_CONNECTIONS && row.last.since(row.first) >= SILENT_TIME
+        self.streak(backend).is_some_and(|streak| {
+            streak.connections >= SILENT_CONNECTIONS
+                && streak.last.since(streak.first) >= SILENT_TIME
         })
     }
 }
 
-/// The counters of a backend at the last update, and what their changes have shown.
+/// A backend's counters at the last update, and its current streak of unanswered connections.
 #[derive(Debug, Default)]
 struct Silence {
     bytes_sent: u64,
     unanswered: u64,
-    row: Option<Row>,
+    streak: Option<Streak>,
 }
 
-/// The connections that have ended without a reply since the backend's last byte.
+/// A streak of connections that have ended without a reply since the backend last sent a byte.
 #[derive(Debug, Clone, Copy)]
-struct Row {
+struct Streak {
     connections: u64,
     first: Time,
     last: Time,
@@ -123,16 +125,18 @@ impl Silence {
     fn update(&mut self, counted: &BackendCounters, now: Time) {
         let connections = counted.unanswered.saturating_sub(self.unanswered);
         if counted.bytes.sent != self.bytes_sent {
-            // The counters don't tell which came first, so the byte counts as the later one.
-            self.row = None;
+            // The backend has sent data, which ends its streak of unanswered connections. If some
+            // also ended unanswered since the last update, the order is unknown, and the data
+            // counts as later.
+            self.streak = None;
         } else if connections > 0 {
-            let row = self.row.get_or_insert(Row {
+            let streak = self.streak.get_or_insert(Streak {
                 connections: 0,
                 first: now,
                 last: now,
             });
-            row.connections += connections;
-            row.last = now;
+            streak.connections += connections;
+            streak.last = now;
         }
         self.bytes_sent = counted.bytes.sent;
         self.unanswered = counted.unanswered;

@@ -10,16 +10,17 @@ use super::rule::NF_DROP;
 use super::uapi::*;
 use super::{attributes, number, open_socket, request_first};
 
-/// The families `inet`, `ip` and `ip6`.
+/// The kernel's numbers for the nftables families `inet`, `ip` and `ip6`.
 const FAMILIES: [u8; 3] = [1, 2, 10];
-/// Kubernetes has tens of thousands of chains and rules. The guard must not be busy with them for
-/// long.
+/// How many chains, and rules per chain, are read. Kubernetes has tens of thousands, and the guard
+/// must not be busy with them for long.
 const MAX_CHAINS: usize = 2000;
 pub(super) const MAX_RULES: usize = 200;
-/// A problem in the status has room for few names.
+/// The maximum number of chain names to report, because a problem in the status has room for only a
+/// few.
 const MAX_NAMES: usize = 4;
 
-/// A chain that the kernel calls for IP packets, and that decides about them.
+/// A base chain of the type `filter` for IP packets.
 pub(super) struct Chain {
     pub(super) family: u8,
     pub(super) table: String,
@@ -28,10 +29,10 @@ pub(super) struct Chain {
     pub(super) drops_by_default: bool,
 }
 
-/// The first chains of other programs that drop or reject packets, by default or by one of their
-/// own rules.
+/// The names of the first few base chains of other programs that drop or reject packets, by their
+/// policy or by one of their own rules.
 pub(crate) fn dropping() -> io::Result<Vec<String>> {
-    let chains = chains()?
+    let chains = chains("filter")?
         .into_iter()
         .filter(|chain| !chain.table.starts_with("chinthe"));
     let dropping =
@@ -39,7 +40,8 @@ pub(crate) fn dropping() -> io::Result<Vec<String>> {
     Ok(dropping.take(MAX_NAMES).map(|chain| chain.text()).collect())
 }
 
-pub(super) fn chains() -> io::Result<Vec<Chain>> {
+/// The base chains of this type: `filter` or `nat`.
+pub(super) fn chains(kind: &str) -> io::Result<Vec<Chain>> {
     let reply = request_first(
         &open_socket(Some(NETFILTER), 0)?,
         &dump_chains(),
@@ -48,24 +50,24 @@ pub(super) fn chains() -> io::Result<Vec<Chain>> {
     Ok(reply
         .accepted()?
         .iter()
-        .filter_map(|chain| Chain::read(chain))
+        .filter_map(|chain| Chain::read(chain, kind))
         .collect())
 }
 
 impl Chain {
-    fn read(message: &[u8]) -> Option<Self> {
+    fn read(message: &[u8], kind: &str) -> Option<Self> {
         let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
         let hook = number(
             attributes(chain, NFTA_CHAIN_HOOK).next()?,
             NFTA_HOOK_HOOKNUM,
         )?;
-        let is_filter = FAMILIES.contains(&family)
+        let is_wanted = FAMILIES.contains(&family)
             && (PREROUTING..=OUTPUT).contains(&hook)
-            && text(chain, NFTA_CHAIN_TYPE)? == "filter";
+            && text(chain, NFTA_CHAIN_TYPE)? == kind;
         let table = text(chain, NFTA_TABLE_NAME)?;
         let name = text(chain, NFTA_CHAIN_NAME)?;
         let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
-        is_filter.then_some(Self {
+        is_wanted.then_some(Self {
             family,
             table,
             name,
@@ -78,7 +80,8 @@ impl Chain {
         format!("`{} {}`", self.table, self.name)
     }
 
-    /// The first rules of this chain, or of another one in its table.
+    /// The first `MAX_RULES` rules of the chain `name`, which is this chain or another one in its
+    /// table.
     pub(super) fn rules_of(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
         let dump = dump_rules(self.family, &self.table, name);
         request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()

@@ -2,16 +2,18 @@
 //! those of the kernel's `linux/netfilter/nf_tables.h`, `xt_conntrack.h` and `xt_tcpudp.h`.
 
 use std::io;
+use std::ops::RangeInclusive;
 
 use super::drops::{Chain, MAX_RULES, chains, text};
-use super::nf_tables::FORWARD;
+use super::nf_tables::{FORWARD, PREROUTING};
 use super::uapi::*;
 use super::{attributes, number};
 use crate::forwarding::firewall::{Condition, DroppingChain, ESTABLISHED, Field, Manager};
 
-/// Kubernetes has tens of thousands of rules. What is beyond these limits may accept anything.
+/// Limits for the search through a firewall's chains, because Kubernetes has tens of thousands of
+/// rules. Rules beyond them are assumed to possibly accept any packet.
 const MAX_VISITED_CHAINS: usize = 60;
-const MAX_ACCEPTING_RULES: usize = 400;
+const MAX_FOUND_RULES: usize = 400;
 
 const NFTA_MATCH_INFO: u16 = 3;
 
@@ -20,6 +22,7 @@ const NFTA_MATCH_INFO: u16 = 3;
 enum Action {
     Continue,
     Accept,
+    Dnat,
     Drop,
     Return,
     Jump(String),
@@ -28,15 +31,11 @@ enum Action {
 /// The forward chains of other programs that drop by their policy, or by a rule without conditions.
 pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
     let mut dropping = Vec::new();
-    for chain in chains()? {
+    for chain in chains("filter")? {
         if chain.hook != FORWARD || chain.table.starts_with("chinthe") {
             continue;
         }
-        let mut search = Search {
-            base: &chain,
-            visited: Vec::new(),
-            accepting: Vec::new(),
-        };
+        let mut search = Search::new(&chain, Action::Accept);
         let last_action = search.read(&chain.name, &[])?;
         if chain.drops_by_default || last_action == Action::Drop {
             let family = match i32::from(chain.family) {
@@ -48,26 +47,66 @@ pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
                 name: format!("{family} {} {}", chain.table, chain.name),
                 manager: search.manager(),
                 family: chain.family,
-                accepting: search.accepting,
+                accepting: search.found,
             });
         }
     }
     Ok(dropping)
 }
 
-struct Search<'a> {
-    base: &'a Chain,
-    visited: Vec<String>,
-    accepting: Vec<Vec<Condition>>,
+/// The destination ports that other programs redirect with DNAT, as Docker does for a published
+/// port. Rules with a set of ports, and those of iptables-legacy, are not found.
+pub fn published_ports() -> io::Result<Vec<RangeInclusive<u16>>> {
+    let mut conditions = Vec::new();
+    for chain in chains("nat")? {
+        if chain.hook == PREROUTING && !chain.table.starts_with("chinthe") {
+            let mut search = Search::new(&chain, Action::Dnat);
+            search.read(&chain.name, &[])?;
+            conditions.extend(search.found.into_iter().flatten());
+        }
+    }
+    let port = |bytes: Vec<u8>| Some(u16::from_be_bytes(bytes.try_into().ok()?));
+    let ranges = conditions
+        .into_iter()
+        .filter_map(|condition| match condition {
+            Condition::Range {
+                field: Field::DestinationPort,
+                first,
+                last,
+                is_negated: false,
+                ..
+            } => Some(port(first)?..=port(last)?),
+            _ => None,
+        });
+    Ok(ranges.collect())
 }
 
-impl Search<'_> {
-    /// Collects the accepting rules of a chain that gets the packets which meet `outer`. Returns the
-    /// action of the rule that ends the chain for all packets, if there is one.
+/// A search for the rules with one action, in a base chain and in the chains that it jumps to.
+struct Search<'a> {
+    wanted: Action,
+    base: &'a Chain,
+    visited: Vec<String>,
+    /// The conditions of each rule that has the action.
+    found: Vec<Vec<Condition>>,
+}
+
+impl<'a> Search<'a> {
+    fn new(base: &'a Chain, wanted: Action) -> Self {
+        Self {
+            wanted,
+            base,
+            visited: Vec::new(),
+            found: Vec::new(),
+        }
+    }
+
+    /// Collects the wanted rules of the chain `name` and of the chains that it jumps to. `outer`
+    /// has the conditions of the jumps that lead here. Returns the action of an unconditional rule
+    /// that ends the chain, if there is one.
     fn read(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
         let unread = [outer, &[Condition::Unknown]].concat();
-        if self.visited.len() >= MAX_VISITED_CHAINS || self.accepting.len() >= MAX_ACCEPTING_RULES {
-            self.accepting.push(unread);
+        if self.visited.len() >= MAX_VISITED_CHAINS || self.found.len() >= MAX_FOUND_RULES {
+            self.found.push(unread);
             return Ok(Action::Continue);
         }
         self.visited.push(name.to_owned());
@@ -75,7 +114,7 @@ impl Search<'_> {
         for rule in &rules {
             let (conditions, action) = read_rule(rule);
             match action {
-                Action::Accept => self.accepting.push([outer, &conditions].concat()),
+                _ if action == self.wanted => self.found.push([outer, &conditions].concat()),
                 Action::Jump(next) => {
                     let last_action = self.read(&next, &[outer, &conditions].concat())?;
                     if conditions.is_empty() && last_action == Action::Drop {
@@ -83,11 +122,11 @@ impl Search<'_> {
                     }
                 }
                 Action::Drop | Action::Return if conditions.is_empty() => return Ok(action),
-                Action::Drop | Action::Return | Action::Continue => {}
+                _ => {}
             }
         }
         if rules.len() >= MAX_RULES {
-            self.accepting.push(unread);
+            self.found.push(unread);
         }
         Ok(Action::Continue)
     }
@@ -106,8 +145,9 @@ impl Search<'_> {
     }
 }
 
-/// The conditions and the action of a rule. `nft` and `iptables` load a field, may mask it, and
-/// compare it, before they load the next one. So the registers need no attention.
+/// Parses a rule into its conditions and its action. Registers are not tracked, because `nft` and
+/// `iptables` always load a field, optionally mask it, and compare it before they load the next
+/// one.
 fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
     let lists = attributes(rule.get(4..).unwrap_or_default(), NFTA_RULE_EXPRESSIONS);
     let mut conditions = Vec::new();
@@ -134,7 +174,8 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
             "lookup" => {
                 has_set_of_states = field == Some(Field::State);
                 conditions.push(Condition::Unknown);
-                // A map whose values go to the register 0 has verdicts.
+                // A lookup into register 0 is a verdict map. Its elements are not read, so assume
+                // that it may accept.
                 if number(data, NFTA_LOOKUP_DREG) == Some(0) {
                     action = Action::Accept;
                 }
@@ -142,18 +183,20 @@ fn read_rule(rule: &[u8]) -> (Vec<Condition>, Action) {
             "match" => conditions.extend(read_match(data).unwrap_or(vec![Condition::Unknown])),
             "immediate" => action = read_verdict(data).unwrap_or(action),
             "reject" => action = Action::Drop,
-            "target" if text(data, NFTA_TARGET_NAME).is_some_and(|name| name == "REJECT") => {
-                action = Action::Drop;
-            }
-            "target" => {}
+            "nat" => action = Action::Dnat,
+            "target" => match text(data, NFTA_TARGET_NAME).as_deref() {
+                Some("REJECT") => action = Action::Drop,
+                Some("DNAT") => action = Action::Dnat,
+                _ => {}
+            },
             _ => {
                 field = None;
                 conditions.push(Condition::Unknown);
             }
         }
     }
-    // Sets are not read. A chain that drops by default has no rule for all new connections, so
-    // `ct state { … } accept` on its own is the usual rule for established ones.
+    // The elements of sets are not read, so guess: a lone `ct state { … } accept` is the usual rule
+    // for established connections. A chain that drops by default would not accept all new ones.
     if has_set_of_states && conditions.len() == 1 {
         conditions = vec![has_state(ESTABLISHED, true)];
     }
@@ -215,13 +258,14 @@ fn read_comparison(expression: &str, data: &[u8], field: Field, mask: &[u8]) -> 
     })
 }
 
-/// The conditions of an extension of iptables.
+/// The conditions of an iptables match extension: `comment`, `conntrack` or `tcp`. `None` for one
+/// that can't be evaluated.
 fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
     let info = attributes(data, NFTA_MATCH_INFO).next()?;
     let word = |offset: usize| Some(u16::from_ne_bytes(*info.get(offset..)?.first_chunk()?));
     match text(data, NFTA_TARGET_NAME)?.as_str() {
         "comment" => Some(Vec::new()),
-        // `struct xt_conntrack_mtinfo3`
+        // The offsets are those of `struct xt_conntrack_mtinfo3`.
         "conntrack" => {
             const MATCHES_STATE: u16 = 1;
             const IS_CALLED_STATE: u16 = 1 << 13;
@@ -237,7 +281,8 @@ fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
             };
             Some(vec![has_state(states, negated & MATCHES_STATE == 0)])
         }
-        // `struct xt_tcp`, with all source ports, and without options, flags and negations.
+        // A `struct xt_tcp` that tests only the destination port: it allows all source ports, and
+        // has no options, flags or negations.
         "tcp" if (word(0)?, word(2)?, word(8)?, word(10)?) == (0, u16::MAX, 0, 0) => {
             Some(vec![Condition::Range {
                 field: Field::DestinationPort,
@@ -251,7 +296,8 @@ fn read_match(data: &[u8]) -> Option<Vec<Condition>> {
     }
 }
 
-/// The connection has one of these states, or has none of them.
+/// The condition that the connection has one of these conntrack `states`, or with `has_one` false,
+/// none of them.
 fn has_state(states: u32, has_one: bool) -> Condition {
     Condition::Range {
         field: Field::State,
@@ -274,7 +320,7 @@ fn read_verdict(data: &[u8]) -> Option<Action> {
     })
 }
 
-/// The bytes of a constant.
+/// The bytes of the constant in the attribute `kind` of an expression.
 fn value(data: &[u8], kind: u16) -> Option<Vec<u8>> {
     let constant = attributes(data, kind).next()?;
     Some(attributes(constant, NFTA_DATA_VALUE).next()?.into())

@@ -8,28 +8,22 @@ use hyper::{Request, StatusCode, header};
 
 use super::context::{Client, Context};
 use super::events::EventList;
-use super::http::{Reply, is_media_type, json, parameter, problem, streamed};
+use super::http::{Reply, header_items, is_media_type, json, parameter, problem, streamed};
 
 const EVENT_STREAM: &str = "text/event-stream";
-/// The id of the last event that a browser received before it connects again.
+/// The header in which a reconnecting browser sends the id of the last event that it received.
 const LAST_EVENT_ID: &str = "last-event-id";
 
-/// This many times within the idle timeout, a stream without events sends a comment.
+/// A stream without events sends this many comments within the idle timeout, to keep the connection
+/// open.
 const KEEPALIVES: u32 = 3;
 
-/// Whether the client asks for the stream.
+/// Whether the request's `Accept` header asks for the event stream instead of the list.
 pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
-    let accepted = request
-        .headers()
-        .get_all(header::ACCEPT)
-        .iter()
-        .filter_map(|value| value.to_str().ok());
-    accepted
-        .flat_map(|value| value.split(','))
-        .any(|range| is_media_type(range, EVENT_STREAM))
+    header_items(request.headers(), header::ACCEPT).any(|range| is_media_type(range, EVENT_STREAM))
 }
 
-/// All stored events, or with `after=ID` the later ones.
+/// Replies with all stored events, or with `after=ID` only the later ones.
 pub(super) fn list(query: &str, context: &Context) -> Reply {
     let Ok(after) = after_parameter(query) else {
         return invalid_id();
@@ -46,7 +40,8 @@ pub(super) fn list(query: &str, context: &Context) -> Reply {
     })
 }
 
-/// The events of [`list`], followed by all new ones.
+/// Replies with a stream of server-sent events: the stored ones as in [`list`], and then each new
+/// one.
 pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context) -> Reply {
     let after = match request.headers().get(LAST_EVENT_ID) {
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),

@@ -10,16 +10,15 @@ mod tables;
 
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use hyper::body::Bytes;
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::{StatusCode, header};
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 use serde_json::Value;
 
 use super::context::Context;
-use super::events::Event;
-use super::http::{Reply, reply};
+use super::events::StoredEvent;
+use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
 use crate::status::{MemberState, ProblemText, Serving, Status};
 use crate::telemetry::VOCABULARY;
@@ -28,21 +27,16 @@ pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
 pub(super) const ICON: &str = "/page.svg";
 
-/// This many of the latest events are shown.
+/// The page shows this many of the latest events.
 const EVENTS: usize = 40;
 
-/// A list shows this many problems. The others are folded.
+/// The page shows this many problems in each list. The others are folded away.
 const PROBLEMS: usize = 5;
 
 /// The browser may load files from this server only, and may not show the page in a frame.
-const SECURITY_HEADERS: [(&str, &str); 2] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
-    ),
-    ("referrer-policy", "no-referrer"),
-];
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+    frame-ancestors 'none'";
 
 pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     let mut events = context.events.after(0);
@@ -60,7 +54,7 @@ pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     secured("text/html; charset=utf-8", document(&page).into_string())
 }
 
-/// The file of the page with this path, if there is one.
+/// The reply with the page's style sheet, script or icon; `None` for any other path.
 pub(super) fn file(path: &str) -> Option<Reply> {
     match path {
         STYLE => Some(secured(
@@ -77,14 +71,9 @@ pub(super) fn file(path: &str) -> Option<Reply> {
 }
 
 fn secured(content_type: &'static str, body: impl Into<Bytes>) -> Reply {
-    let mut reply = reply(StatusCode::OK, content_type, body);
-    for (name, value) in SECURITY_HEADERS {
-        reply.headers_mut().insert(
-            HeaderName::from_static(name),
-            HeaderValue::from_static(value),
-        );
-    }
-    reply
+    let reply = reply(StatusCode::OK, content_type, body);
+    let reply = with_header(reply, header::CONTENT_SECURITY_POLICY, CONTENT_POLICY);
+    with_header(reply, header::REFERRER_POLICY, "no-referrer")
 }
 
 struct Page<'a> {
@@ -92,8 +81,8 @@ struct Page<'a> {
     overrides: &'a OverrideList,
     /// Whether this node accepts changes from the page.
     has_token: bool,
-    /// The latest first.
-    events: &'a [Arc<Event>],
+    /// The events to show, the latest first.
+    events: &'a [Arc<StoredEvent>],
     /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
     now: Timestamp,
@@ -201,7 +190,7 @@ fn problems(status: &Status) -> Markup {
     }
 }
 
-/// A sentence whose `names` are bold.
+/// Renders a sentence in which the names between backquotes are bold.
 fn with_names(sentence: &str) -> Markup {
     html! {
         @for (index, part) in sentence.split('`').enumerate() {
@@ -255,7 +244,7 @@ fn node(status: &Status) -> Markup {
     }
 }
 
-fn events(events: &[Arc<Event>]) -> Markup {
+fn events(events: &[Arc<StoredEvent>]) -> Markup {
     html! {
         section #events aria-labelledby="events-title" {
             h2 #events-title { "Events " small { "(UTC)" } }
@@ -265,7 +254,7 @@ fn events(events: &[Arc<Event>]) -> Markup {
     }
 }
 
-fn event(event: &Event) -> Markup {
+fn event(event: &StoredEvent) -> Markup {
     let text = |key: &str| {
         event
             .fields
@@ -276,7 +265,7 @@ fn event(event: &Event) -> Markup {
     let timestamp = text("timestamp");
     let level = text("level");
     let name = text("event");
-    // The time of `2026-11-22T17:38:12.836083Z`.
+    // Cut the time of day out of a timestamp such as `2026-11-22T17:38:12.836083Z`.
     let time = timestamp.get(11..19).unwrap_or(timestamp);
     let other = event
         .fields

@@ -1,15 +1,14 @@
 //! Which endpoint answers which path and method.
 
 use hyper::body::{Body, Incoming};
-use hyper::header::{self, HeaderValue};
-use hyper::{Method, Request, StatusCode};
+use hyper::{Method, Request, StatusCode, header};
 use tracing::Instrument;
 use tracing::field::Empty;
 
 use super::access::{Transport, authorize};
 use super::context::{Client, Context};
 use super::daemon::ReloadScope;
-use super::http::{Reply, closing, json, parameter, problem};
+use super::http::{Reply, closing, json, parameter, problem, with_header};
 use super::{events_api, monitoring_api, operator_api, page};
 use chinthe_config::Access;
 
@@ -21,7 +20,7 @@ const ADMINISTRATION: &str = "/api/v1/administration";
 const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
 
-/// All paths, for the request counts.
+/// All paths that the server answers. The request counts have a label for each.
 pub(super) const PATHS: [&str; 16] = [
     "/",
     page::STYLE,
@@ -41,7 +40,8 @@ pub(super) const PATHS: [&str; 16] = [
     UPGRADE,
 ];
 
-/// The paths for monitoring systems and load balancers. These may use any name for this node.
+/// The paths for monitoring systems and load balancers. Their `Host` header isn't checked, because
+/// these clients may use any name for this node.
 const MONITORING: [&str; 5] = [
     "/livez",
     "/readyz",
@@ -50,7 +50,7 @@ const MONITORING: [&str; 5] = [
     "/api/v1/prometheus/targets",
 ];
 
-/// How long a request waits for the control loop.
+/// How long a request waits for a fresh snapshot from the control loop.
 const REFRESH_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// Answers one request, and counts it.
@@ -72,21 +72,17 @@ pub(super) async fn answer(
             "`admin.node_access` doesn't allow this request on this port",
         ))),
         Transport::Tcp(_) if !is_monitoring => context.names.refuse(&request),
-        // With TLS the browser compares the name with the certificate.
+        // Only plain TCP needs the check of `Host` against DNS rebinding. With TLS, the browser
+        // compares the name with the certificate.
         Transport::Tcp(_) | Transport::Tls(_) | Transport::Socket(_) => None,
     };
-    let mut reply = match refusal {
+    let reply = match refusal {
         Some(refusal) => refusal,
         None => answer_path(path, request, client, context).await,
     };
     context.requests.count(path, reply.status());
-    let headers = reply.headers_mut();
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    reply
+    let reply = with_header(reply, header::CACHE_CONTROL, "no-store");
+    with_header(reply, header::X_CONTENT_TYPE_OPTIONS, "nosniff")
 }
 
 async fn answer_path(
@@ -114,8 +110,9 @@ async fn answer_path(
         (&Method::POST, ADOPT | RELOAD | UPGRADE) => change(path, request, client, context).await,
         (_, ADOPT | RELOAD | UPGRADE) => method_not_allowed("POST"),
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
-            // The addresses and ports of clients are personal data, and all that a stranger needs
-            // to aim forged packets at a connection.
+            // Listing connections needs an operator's rights. The addresses and ports of clients
+            // are personal data, and all that an attacker needs to aim forged packets at a
+            // connection.
             if let Err(denied) = authorize(&request, client.transport, context.token.as_ref()) {
                 return closing(*denied);
             }
@@ -123,7 +120,7 @@ async fn answer_path(
                 .await
         }
         (&Method::GET | &Method::HEAD, _) => {
-            // Without an answer the last state is shown, with its age.
+            // If the control loop doesn't reply in time, the last snapshot is shown, with its age.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, context.daemon.refresh()).await;
             read(path, &request, client, context)
         }
@@ -195,12 +192,9 @@ fn not_found() -> Reply {
 }
 
 fn method_not_allowed(allowed: &'static str) -> Reply {
-    let mut reply = problem(
+    let reply = problem(
         StatusCode::METHOD_NOT_ALLOWED,
         &format!("this path allows only {allowed}"),
     );
-    reply
-        .headers_mut()
-        .insert(header::ALLOW, HeaderValue::from_static(allowed));
-    reply
+    with_header(reply, header::ALLOW, allowed)
 }

@@ -29,7 +29,7 @@ pub(super) type Labels<'a> = &'a [(&'static str, &'a str)];
 /// The series of one scrape.
 pub(super) struct Families<'a> {
     format: MetricsFormat,
-    /// Selects the families by name.
+    /// Decides by a metric family's name whether the scrape includes it.
     is_shown: &'a dyn Fn(&str) -> bool,
     exemplars: Exemplars,
     /// The text of each family, by name.
@@ -37,7 +37,7 @@ pub(super) struct Families<'a> {
 }
 
 impl<'a> Families<'a> {
-    /// Only `OpenMetrics` shows the `exemplars`.
+    /// Begins a scrape. The `exemplars` are shown only in the `OpenMetrics` format.
     pub(super) fn new(
         format: MetricsFormat,
         is_shown: &'a dyn Fn(&str) -> bool,
@@ -66,7 +66,13 @@ impl<'a> Families<'a> {
     }
 
     /// Adds a series to a counter if the name ends with `_total`, else to a gauge.
-    pub(super) fn add(&mut self, name: &str, labels: Labels<'_>, value: impl Value, help: &str) {
+    pub(super) fn add(
+        &mut self,
+        name: &str,
+        labels: Labels<'_>,
+        value: impl Value + Copy,
+        help: &str,
+    ) {
         let kind = if name.ends_with("_total") {
             "counter"
         } else {
@@ -75,6 +81,14 @@ impl<'a> Families<'a> {
         if let Some(text) = self.family(name, kind, help) {
             write_sample(text, [name, ""], labels, value.as_f64());
             text.push('\n');
+        }
+    }
+
+    /// Adds several series with the same labels. Each row has a name, a value and a help text, as
+    /// in [`add`](Self::add).
+    pub(super) fn add_all(&mut self, labels: Labels<'_>, rows: &[(&str, &dyn Value, &str)]) {
+        for (name, value, help) in rows {
+            self.add(name, labels, value.as_f64(), help);
         }
     }
 
@@ -130,7 +144,8 @@ impl<'a> Families<'a> {
         }
     }
 
-    /// `buckets` are the finite bounds, each with the cumulative count.
+    /// Writes one series of a histogram. `buckets` are the finite bounds, each with the cumulative
+    /// count.
     fn add_histogram(
         &mut self,
         name: &str,
@@ -147,8 +162,8 @@ impl<'a> Families<'a> {
         };
         let mut below = f64::NEG_INFINITY;
         for (bound, count) in buckets.chain([(f64::INFINITY, count)]) {
-            // `OpenMetrics` demands a decimal point, and a series must have the same labels in both
-            // formats.
+            // Write the bound with a decimal point, as `OpenMetrics` demands. The text format gets
+            // it too, because a series must have the same labels in both.
             let le = if bound.is_finite() {
                 format!("{bound:?}")
             } else {
@@ -173,12 +188,14 @@ impl<'a> Families<'a> {
         }
     }
 
-    /// The text of a family so far. `None` if the family isn't shown.
+    /// The text of a metric family so far, which begins with its `HELP` and `TYPE` lines. `None` if
+    /// the family isn't shown.
     fn family(&mut self, name: &str, kind: &str, help: &str) -> Option<&mut String> {
         if (self.is_shown)(name) && !self.texts.contains_key(name) {
             let family = match self.format {
                 MetricsFormat::Text => name,
-                // Only the series of a counter have this suffix there.
+                // In `OpenMetrics` only the series of a counter end with `_total`, not its family's
+                // name.
                 MetricsFormat::OpenMetrics => name.trim_end_matches("_total"),
             };
             self.texts.insert(
@@ -190,7 +207,8 @@ impl<'a> Families<'a> {
     }
 }
 
-/// Writes a line without its end. `name` is that of the family, and a suffix.
+/// Writes one sample without the newline. `name` is the family's name and a suffix such as
+/// `_bucket`.
 fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f64) {
     text.extend(name);
     for (index, (name, value)) in labels.iter().enumerate() {
@@ -211,17 +229,17 @@ fn write_sample(text: &mut String, name: [&str; 2], labels: Labels<'_>, value: f
     write!(text, "{end} {value}").expect("a String accepts all text");
 }
 
-/// Something that a metric can show.
-pub(super) trait Value: Copy {
-    /// In base units: seconds, or 1 for true.
-    fn as_f64(self) -> f64;
+/// A value that can be written as a metric's sample.
+pub(super) trait Value {
+    /// The value in base units: seconds for a time, and 1 for true.
+    fn as_f64(&self) -> f64;
 }
 
 macro_rules! numbers {
     ($($number:ty),*) => { $(impl Value for $number {
         #[allow(clippy::cast_lossless, reason = "only the 64-bit numbers lose precision, above 2^53")]
-        fn as_f64(self) -> f64 {
-            self as f64
+        fn as_f64(&self) -> f64 {
+            *self as f64
         }
     })* };
 }
@@ -229,14 +247,14 @@ macro_rules! numbers {
 numbers!(f64, i32, u8, u16, u32, u64, usize);
 
 impl Value for bool {
-    fn as_f64(self) -> f64 {
-        f64::from(self)
+    fn as_f64(&self) -> f64 {
+        f64::from(*self)
     }
 }
 
 impl Value for Timestamp {
     /// Seconds since the epoch, to the millisecond.
-    fn as_f64(self) -> f64 {
+    fn as_f64(&self) -> f64 {
         self.as_millisecond() as f64 / 1000.0
     }
 }

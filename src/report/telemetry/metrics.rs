@@ -10,7 +10,7 @@ use prometheus::process_collector::ProcessCollector;
 use prometheus::{IntCounterVec, Opts};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::backend_counters::BackendCounters;
+use super::backend_counters::HealthCounters;
 use super::counters::Counters;
 use super::exemplars::Exemplars;
 use super::families::{Families, MetricsFormat, Value as _};
@@ -28,14 +28,15 @@ pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
     None => "unknown",
 };
 
-/// The health checks' metrics, which every node shows unless `metrics.detail` is `aggregate`.
+/// The backends' metrics that show health checks. With `metrics.detail = "holder"`, a node without
+/// a VIP shows only these of its backends.
 const HEALTH_CHECKS: [&str; 3] = [
     "chinthe_backend_up",
     "chinthe_backend_check_up",
     "chinthe_backend_disagreement",
 ];
 
-/// What the daemon counts of itself, since its start.
+/// The daemon's counters about its own reporting, since its start.
 #[derive(Debug, Clone, Default)]
 pub struct DaemonCounters {
     /// Requests to the admin server, by path and HTTP status code.
@@ -59,14 +60,14 @@ pub struct Metrics {
     pub(super) holds: IntCounterVec,
     process: Arc<ProcessCollector>,
     exemplars: Arc<Mutex<Exemplars>>,
-    backends: BTreeMap<BackendId, Arc<BackendCounters>>,
+    backends: BTreeMap<BackendId, Arc<HealthCounters>>,
     vips: Vec<String>,
     options: config::Metrics,
     config_digest: String,
 }
 
 impl Metrics {
-    /// All series, at zero. `config_digest` is in hexadecimal digits.
+    /// Creates the metrics with all series at zero. `config_digest` is in hexadecimal digits.
     pub fn new(config: &Config, config_digest: &str) -> Self {
         let holds = Opts::new("holds", "Not shown under this name.");
         let metrics = Self {
@@ -109,7 +110,7 @@ impl Metrics {
         let mut backends = BTreeMap::new();
         for service in &config.services {
             for backend in &service.backends {
-                let new = || Arc::new(BackendCounters::new(&service.name, &backend.name));
+                let new = || Arc::new(HealthCounters::new(&service.name, &backend.name));
                 let counters = self.backends.get(&backend.id).cloned().unwrap_or_else(new);
                 counters.configure(backend);
                 backends.insert(backend.id, counters);
@@ -189,8 +190,8 @@ impl Metrics {
         );
     }
 
-    /// Marks a connect to a backend of `service` as one of the first after a failover. The proxy
-    /// has counted it.
+    /// Adds an exemplar that links one of the first connects to a backend after a failover to that
+    /// failover's trace. The proxy has already counted the connect in the histogram.
     pub fn connected_after_failover(
         &self,
         service: &str,
@@ -211,11 +212,11 @@ impl Metrics {
     }
 
     /// The counters of a configured backend.
-    pub fn backend(&self, id: BackendId) -> Option<&BackendCounters> {
+    pub fn backend(&self, id: BackendId) -> Option<&HealthCounters> {
         self.backends.get(&id).map(|counters| &**counters)
     }
 
-    /// Selects the backends whose downtime this daemon counts from now on.
+    /// Sets for each backend whether it is down, so that its downtime is counted from now on.
     pub fn set_down(&self, is_down: impl Fn(BackendId) -> bool) {
         self.backends
             .iter()
@@ -246,7 +247,8 @@ impl Metrics {
         let process = self.process.collect();
         for family in &process {
             if family.name() == "process_cpu_seconds_total" {
-                // The collector counts whole seconds only.
+                // The `prometheus` crate's collector counts whole seconds only, so read the CPU
+                // time here.
                 let time = clock_gettime(ClockId::ProcessCPUTime);
                 families.add(
                     family.name(),

@@ -11,11 +11,12 @@ use std::time::Duration;
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, TARGET_IPV6, holds_within};
 use socket2::{Domain, Socket, Type};
 
-use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::firewall::drop_packets;
+use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, PATIENCE, VIP, has_vip, holder};
+use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, has_vip, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
@@ -27,6 +28,9 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies),
     test_fn!(a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end).rewrites_packets(),
     test_fn!(with_active_all_those_at_other_ports_stay_only_on_the_holder).rewrites_packets(),
+    test_fn!(with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip).rewrites_packets(),
+    test_fn!(with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed)
+        .rewrites_packets(),
     test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
         .rewrites_packets(),
     test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
@@ -71,7 +75,7 @@ impl Cluster {
              priority = {{ ha1 = 110 }}\npreempt_damping = false\n{options}"
         );
         install(CHINTHE)?;
-        let builder = scene::post(sandbox)
+        let builder = scene::default_cluster(sandbox)
             .program(INSTALLED)
             .nodes(nodes)
             .config(ConfigSource::Text(text));
@@ -100,9 +104,11 @@ impl Cluster {
                 .iter()
                 .all(|node| holder(node).as_deref() == Some(name))
         };
-        Ok(self
-            .lab
-            .wait_for(&format!("{name} to hold the VIP"), PATIENCE, is_reported)?)
+        Ok(self.lab.wait_for(
+            &format!("{name} to hold the VIP"),
+            WAIT_TIMEOUT,
+            is_reported,
+        )?)
     }
 
     /// Also waits until no other node drains.
@@ -116,7 +122,20 @@ impl Cluster {
         };
         Ok(self
             .lab
-            .wait_for("the end of the draining", PATIENCE, is_alone)?)
+            .wait_for("the end of the draining", WAIT_TIMEOUT, is_alone)?)
+    }
+
+    /// Waits until all nodes give new connections to exactly these nodes.
+    fn await_shares(&self, names: &[&str]) -> Outcome {
+        let agrees = |node: &Node| {
+            let status = node.status().unwrap_or_default();
+            let shares = status["vips"][0]["shares"].as_object();
+            shares.is_some_and(|shares| shares.keys().eq(names))
+        };
+        let all_agree = || self.lab.nodes().iter().all(agrees);
+        Ok(self
+            .lab
+            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, all_agree)?)
     }
 
     /// Waits until the status of a node shows this number of draining connections.
@@ -128,7 +147,7 @@ impl Cluster {
         };
         Ok(self.lab.wait_for(
             &format!("{name} to count {count} connections"),
-            PATIENCE,
+            WAIT_TIMEOUT,
             is_shown,
         )?)
     }
@@ -163,8 +182,8 @@ impl Connection {
         let target = (to, listener.local_addr()?.port()).into();
         let client = from
             .namespace()
-            .within(|| TcpStream::connect_timeout(&target, PATIENCE))?;
-        client.set_read_timeout(Some(PATIENCE))?;
+            .within(|| TcpStream::connect_timeout(&target, WAIT_TIMEOUT))?;
+        client.set_read_timeout(Some(WAIT_TIMEOUT))?;
         // The server's end inherits the listener's timeout.
         Ok(Self {
             client,
@@ -187,7 +206,7 @@ fn listen(ip: impl Into<IpAddr>, port: u16) -> io::Result<TcpListener> {
     let address = SocketAddr::new(ip.into(), port);
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_freebind_v4(true)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.bind(&address.into())?;
     socket.listen(16)?;
     Ok(socket.into())
@@ -195,7 +214,10 @@ fn listen(ip: impl Into<IpAddr>, port: u16) -> io::Result<TcpListener> {
 
 /// Writes the file of the check `role`. It succeeds with 0.
 fn set_check(node: &Node, number: u8) -> io::Result<()> {
-    fs::write(node.machine().run_folder().join("role"), number.to_string())
+    fs::write(
+        node.machine().run_directory().join("role"),
+        number.to_string(),
+    )
 }
 
 fn assert_continue(connections: &[Connection]) {
@@ -313,7 +335,7 @@ fn a_failed_check_resets_only_those_at_other_ports_also_without_a_successor(
     };
     Ok(cluster
         .lab
-        .wait_for("no node to have the VIP", PATIENCE, is_gone)?)
+        .wait_for("no node to have the VIP", WAIT_TIMEOUT, is_gone)?)
 }
 
 fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox) -> Outcome {
@@ -329,7 +351,7 @@ fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox
         };
         cluster
             .lab
-            .wait_for("the lower priority", PATIENCE, has_dropped)?;
+            .wait_for("the lower priority", WAIT_TIMEOUT, has_dropped)?;
     }
     assert_continue(&open);
     set_check(cluster.lab.node("ha2")?, 0)?;
@@ -347,13 +369,13 @@ fn those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies(
     ha1.terminate()?;
     assert_reset_on_both_ends(&open);
     // A node that waits for its connections takes 30 s.
-    ha1.wait_exit(PATIENCE / 4)?;
+    ha1.wait_exit(WAIT_TIMEOUT / 4)?;
     ha1.start()?;
     cluster.await_only("ha1")?;
 
     let open = cluster.connect("client", 1)?;
     ha1.stop_daemon()?;
-    cluster.lab.wait_for("the takeover", PATIENCE, || {
+    cluster.lab.wait_for("the takeover", WAIT_TIMEOUT, || {
         holder(ha2).as_deref() == Some("ha2")
     })?;
     ha1.cont()?;
@@ -392,18 +414,73 @@ fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: S
 }
 
 fn with_active_all_those_at_other_ports_stay_only_on_the_holder(sandbox: Sandbox) -> Outcome {
-    let service = "[[service]]\nname = 'web'\nlisten = ['0.0.0.0:80']\nbackend = [{ name = 'web1', address = '192.168.56.11:80' }]";
-    let cluster = Cluster::prepare(
-        sandbox,
-        2,
-        &format!("active = 'all'\n{FIRST_PORT}{service}"),
-    )?;
+    let options = format!("active = 'all'\n{FIRST_PORT}drain_timeout = '1s'");
+    let cluster = Cluster::prepare(sandbox, 2, &options)?;
     cluster.await_holder("ha1")?;
+    // Only the holder has a share while the other node is drained.
+    tell(&cluster.lab, &["drain", "--node", "ha2"])?;
+    cluster.await_shares(&["ha1"])?;
     let open = cluster.connect("client", 1)?;
+    tell(&cluster.lab, &["ready", "--node", "ha2"])?;
+    cluster.await_shares(&["ha1", "ha2"])?;
     cluster.move_to("ha2")?;
     assert_reset_on_both_ends(&open[2..]);
+
+    // The former holder still has a share, so `drain_timeout` doesn't apply.
+    let has_ended = || !matches!(open[0].client.take_error(), Ok(None));
+    assert!(!holds_within(Duration::from_secs(2), has_ended));
     assert_continue(&open[..2]);
     Ok(())
+}
+
+fn with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip(sandbox: Sandbox) -> Outcome {
+    let check = "track = [{ check = 'role', weight = -1 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
+    let cluster = Cluster::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}{check}"))?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
+    cluster.await_holder("ha1")?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+
+    set_check(ha2, 1)?;
+    cluster.await_shares(&["ha1"])?;
+    let mut open = cluster.connect("client", 1)?;
+    set_check(ha1, 1)?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+    set_check(ha2, 0)?;
+    cluster.await_shares(&["ha2"])?;
+    open.extend(cluster.connect("client", 2)?);
+    assert_continue(&open);
+    assert_eq!(holder(ha2).as_deref(), Some("ha1"));
+    Ok(())
+}
+
+fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let cluster = Cluster::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}"))?;
+    let ha1 = cluster.lab.node("ha1")?;
+    let ha2 = cluster.lab.node("ha2")?;
+    cluster.await_holder("ha1")?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+    let await_status = |code, text: &str| {
+        let status = || ha1.command().arg("status").exit_with(&[code]);
+        let is_shown = || status().is_ok_and(|status| status.contains(text));
+        cluster.lab.wait_for(text, WAIT_TIMEOUT, is_shown)
+    };
+    let closed = format!("ip6 daddr {TARGET_IPV6} tcp dport {ON_VIP}");
+
+    drop_packets(ha2.machine(), "input", &closed)?;
+    cluster.await_shares(&["ha1"])?;
+    await_status(3, &format!("([{TARGET_IPV6}]:{ON_VIP}) on `ha2`"))?;
+    assert_continue(&cluster.connect("client", 1)?);
+
+    // Such firewalls may admit only the clients, so that is only a note.
+    drop_packets(ha1.machine(), "input", &closed)?;
+    cluster.await_shares(&["ha1", "ha2"])?;
+    Ok(await_status(0, "`local_ports`")?)
 }
 
 fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
@@ -415,7 +492,7 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
     let await_takeover = || {
         cluster
             .lab
-            .wait_for("the takeover", PATIENCE, || has_vip(ha2.machine()))
+            .wait_for("the takeover", WAIT_TIMEOUT, || has_vip(ha2.machine()))
     };
     let open = cluster.connect("client", 1)?;
     for loses_carrier in [false, true] {

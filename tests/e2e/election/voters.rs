@@ -9,12 +9,13 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
 use crate::support::cluster::members;
+use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{self, with};
 use crate::support::scene::{
-    self, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, PATIENCE, POST, Scene, has_vip,
+    self, CHINTHE, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -23,7 +24,10 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_report_a_node_that_does_not_vote_yet),
 ];
 
-const GUIDE: &str = include_str!("../../../config/guide/procedures.md");
+const GUIDE: &str = concat!(
+    include_str!("../../../config/guide/procedures.md"),
+    include_str!("../../../config/guide/adding-a-node.md")
+);
 
 /// The operator's directory. It also has the program under its usual name.
 const DIRECTORY: &str = "/run/operator";
@@ -37,7 +41,11 @@ scp() { echo "scp $*"; read -r <&3; }
 
 /// The file of three nodes, without a quorum.
 fn three_nodes() -> String {
-    with(POST, "\n\n[[vip]]", "\nha3 = \"192.168.56.23\"\n\n[[vip]]")
+    with(
+        DEFAULT_CONFIG,
+        "\n\n[[vip]]",
+        "\nha3 = \"192.168.56.23\"\n\n[[vip]]",
+    )
 }
 
 fn with_majority(file: &str) -> String {
@@ -46,7 +54,7 @@ fn with_majority(file: &str) -> String {
 
 /// Starts ha1 to ha3 in a lab with five machines.
 fn start(sandbox: Sandbox, file: String) -> Result<Scene, Box<dyn std::error::Error>> {
-    let builder = scene::post(sandbox).config(ConfigSource::Text(file));
+    let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(file));
     let lab = builder.nodes(5).without_daemons().start()?;
     lab.nodes()[..3].iter().try_for_each(Node::start)?;
     Ok(Scene::watch(lab)?)
@@ -54,10 +62,7 @@ fn start(sandbox: Sandbox, file: String) -> Result<Scene, Box<dyn std::error::Er
 
 /// The commands below a heading of the guide.
 fn commands(heading: &str) -> &'static str {
-    let section = GUIDE.split_once(&format!("### {heading}\n"));
-    let block = section.and_then(|(_, section)| section.split_once("```sh\n"));
-    let commands = block.and_then(|(_, block)| block.split_once("```"));
-    commands.expect("the guide has this task").0
+    guide::block(GUIDE, &format!("# {heading}\n"), "sh")
 }
 
 /// Runs a task of the guide. The variable `nodes` keeps its value for the next one.
@@ -89,7 +94,7 @@ fn run_remotely(lab: &Lab, words: &[&str]) -> Outcome {
     let start = |node: &Node| {
         node.start_with(|command| _ = command.args(["run", "--config"]).arg(node.config()))
     };
-    let stop = |node: &Node| node.terminate().and_then(|()| node.wait_exit(PATIENCE));
+    let stop = |node: &Node| node.terminate().and_then(|()| node.wait_exit(WAIT_TIMEOUT));
     match *words {
         ["scp", "chinthe.deb", _] | ["ssh", _, "dpkg" | "install", ..] => {}
         ["scp", "chinthe.toml", target] => {
@@ -145,7 +150,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     scene.await_home()?;
 
     let began = Instant::now();
-    follow(lab, "Add a voter")?;
+    follow(lab, "Add several nodes")?;
     await_voters(lab, &all)?;
     follow(lab, "Restart all voters")?;
     follow(lab, "Remove a voter")?;
@@ -153,7 +158,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     scene.await_home()?;
     let ha1 = scene.node("ha1")?;
     scene.node("ha3")?.power_off()?;
-    lab.wait_for("ha3 to be dead", PATIENCE, || {
+    lab.wait_for("ha3 to be dead", WAIT_TIMEOUT, || {
         members(ha1).get("ha3").is_some_and(|state| state == "dead")
     })?;
     follow(lab, "Replace a voter")?;
@@ -229,11 +234,11 @@ fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
     let lab = &scene.lab;
     let ha3 = scene.node("ha3")?;
     ha3.terminate()?;
-    ha3.wait_exit(PATIENCE)?;
+    ha3.wait_exit(WAIT_TIMEOUT)?;
     let started_at = Instant::now();
     ha3.start()?;
     await_problem(lab, "ha1", "voter_starting", &["`ha3`"])?;
-    lab.wait_for("ha3 to lack nothing but its vote", PATIENCE, || {
+    lab.wait_for("ha3 to lack nothing but its vote", WAIT_TIMEOUT, || {
         let refusal = ha3.get("/readyz").err();
         refusal.is_some_and(|error| error.to_string().contains("not ready: voting"))
     })?;

@@ -19,7 +19,7 @@ use self::recording::Recording;
 use crate::support::alerting::{Alertmanager, evaluate};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{PATIENCE, VIP};
+use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, CONFIG, Stage};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -180,7 +180,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
         return Ok(());
     }
     let stage = Stage::start(sandbox)?;
-    let folder = stage.lab.logs();
+    let directory = stage.lab.logs();
     let mut evaluations = Vec::new();
     let mut wrong = Vec::new();
     for (number, (name, addition, happen, _)) in incidents.iter().enumerate() {
@@ -195,7 +195,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
         let Recording {
             scrapes, restart, ..
         } = recording;
-        let file = folder.with_file_name(format!("incident-{number}.yml"));
+        let file = directory.with_file_name(format!("incident-{number}.yml"));
         // promtool works while the next incident waits for the nodes.
         evaluations.push(thread::spawn(move || {
             let runs = <[_; 2]>::from(scrapes.split_at(restart.unwrap_or(0)));
@@ -204,7 +204,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
                 .collect::<Result<Vec<_>, _>>()
         }));
     }
-    let alertmanager = Alertmanager::start(&folder.with_file_name("alertmanager"))?;
+    let alertmanager = Alertmanager::start(&directory.with_file_name("alertmanager"))?;
     let mut histories = Vec::new();
     for evaluation in evaluations {
         let runs = evaluation
@@ -251,7 +251,7 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
             .succeed()
             .unwrap_or_default()
     };
-    lab.wait_for("a backend for the client", PATIENCE, || {
+    lab.wait_for("a backend for the client", WAIT_TIMEOUT, || {
         list().contains("primary")
     })?;
     let json: Value = serde_json::from_str(
@@ -279,7 +279,7 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
         status(node)
             .starts_with(b"`ha1` holds `vi_1`, `vi_2`. There is 1 problem.\ndegraded: `app/app2` ")
     };
-    lab.wait_for("all nodes to report the backend", 4 * PATIENCE, || {
+    lab.wait_for("all nodes to report the backend", 4 * WAIT_TIMEOUT, || {
         lab.nodes().iter().all(fails)
     })?;
     Ok(())

@@ -12,7 +12,7 @@ use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
-use crate::support::scene::{CHINTHE, PATIENCE, Scene};
+use crate::support::scene::{CHINTHE, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(one_active_node_of_five_before_and_after_a_failover),
@@ -30,14 +30,14 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         .nodes(5)
         .config(ConfigSource::Text(text))
         .start()?;
-    let folder = lab.logs().with_file_name("prometheus");
+    let directory = lab.logs().with_file_name("prometheus");
     let targets: Vec<String> = lab
         .nodes()
         .iter()
         .map(|node| format!("'{}:7781'", node.machine().address()))
         .collect();
     let prometheus = Prometheus::start(
-        &folder,
+        &directory,
         &format!(
             "{QUICK}scrape_configs:\n- job_name: chinthe\n  static_configs:\n  - targets: [{}]\n",
             targets.join(", ")
@@ -46,16 +46,18 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
     let scene = Scene::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         let mut last = None;
-        let seen = scene
-            .lab
-            .wait_for(&format!("Prometheus to see {what}"), 2 * PATIENCE, || {
+        let seen = scene.lab.wait_for(
+            &format!("Prometheus to see {what}"),
+            2 * WAIT_TIMEOUT,
+            || {
                 last = Prometheus::number(query);
                 last.is_some_and(|number| (number - wanted).abs() < 0.1)
-            });
+            },
+        );
         if seen.is_err() {
             eprintln!(
                 "{query}: {last:?}\n{}",
-                fs::read_to_string(folder.join("log")).unwrap_or_default()
+                fs::read_to_string(directory.join("log")).unwrap_or_default()
             );
         }
         seen
@@ -126,14 +128,14 @@ fn the_rules_pass_their_own_tests() -> Outcome {
     if !is_installed("promtool", "prometheus") {
         return Ok(());
     }
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("dashboards");
     for arguments in [
         ["check", "rules", "rules.yml"],
         ["test", "rules", "rules-test.yml"],
     ] {
         Command::new("promtool")
             .args(arguments)
-            .current_dir(&folder)
+            .current_dir(&directory)
             .succeed()?;
     }
     Ok(())

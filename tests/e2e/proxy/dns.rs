@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox};
 use crate::support::harness::{Outcome, Test, endurance, is_installed, test_fn};
 use crate::support::problems::await_none;
 use crate::support::reload::tell;
-use crate::support::scene::{self, PATIENCE, POST, VIP, backend, holder};
+use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, backend, holder};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -70,7 +70,7 @@ fn send_queries(
     meanwhile: impl FnOnce(&dyn Fn(f64)) -> Outcome,
 ) -> Result<Output, Box<dyn Error>> {
     let client = lab.machine("client")?;
-    let names = client.run_folder().join("names");
+    let names = client.run_directory().join("names");
     fs::write(&names, "www.test A\n")?;
     let options = format!(
         "-oL dnsperf -s {VIP} -c 200 -Q {rate} -l {seconds} -t {} -d",
@@ -95,7 +95,11 @@ fn send_queries(
     meanwhile(&|share| {
         let end = began + Duration::from_secs(seconds).mul_f64(share);
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            thread::park_timeout(left);
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "a fault begins at a fixed time of the run"
+            )]
+            thread::sleep(left);
         }
     })?;
     let output = Output(reader.join().map_err(|_| "the reader has panicked")?);
@@ -115,12 +119,12 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     }
     let rate = env::var("CHINTHE_DNS_RATE").map_or(Ok(RATE), |text| text.parse())?;
     let seconds = endurance()?.as_secs();
-    let (cluster, _) = POST.split_once("track =").ok_or("no track")?;
+    let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
     let config = format!(
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
          backend = [{{ name = 'web1', address = '192.168.56.11:53' }}, {{ name = 'web2', address = '192.168.56.12:53' }}]"
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
@@ -141,7 +145,7 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
     for node in [ha1, ha2] {
         node.start()?;
     }
-    lab.wait_for("ha1 to hold the VIP", PATIENCE, || {
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         holder(ha2).as_deref() == Some("ha1")
     })?;
     await_none(&lab, &["ha1", "ha2"])?;
@@ -165,7 +169,7 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
         await_share(0.1);
         drop(web1);
         let is_down = || backend(ha2, "web1").is_ok_and(|backend| backend["health"] == "down");
-        lab.wait_for("the check to notice", PATIENCE, is_down)?;
+        lab.wait_for("the check to notice", WAIT_TIMEOUT, is_down)?;
         noticed_at = Some(Instant::now());
         Ok(())
     })?;

@@ -16,7 +16,7 @@ use crate::support::active_cluster::Cluster;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{Speaker, on_hub};
-use crate::support::scene::{self, PATIENCE};
+use crate::support::scene::{self, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).heavy(),
@@ -53,11 +53,14 @@ const SEGMENT: usize = HEADER + MARKER.len() + 4;
 const SERVICE: u16 = 80;
 /// A port of another program, which only the firewall protects.
 const PROTECTED: u16 = 161;
+/// The port of a local program that the VIP names in `local_ports`.
+const LOCAL: u16 = 443;
 /// The first and the last source port of path checks.
 const CHECK_PORTS: [u16; 2] = [24_576, 28_671];
 const TUNNEL: u16 = 7782;
 /// Source and destination: gossip, beacons, tunnel, path checks and the listeners of shared ports.
-const PORTS: [(u16, u16); 12] = [
+const PORTS: [(u16, u16); 13] = [
+    (40_000, LOCAL),
     (40_000, SERVICE),
     (40_000, PROTECTED),
     (SERVICE, PROTECTED),
@@ -260,11 +263,13 @@ fn start(
     if !is_installed("nft", "nftables") {
         return Ok(None);
     }
-    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, options)? else {
+    let options = format!("local_ports = [{LOCAL}]\n{options}");
+    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, &options)? else {
         return Ok(None);
     };
     for node in cluster.lab.nodes() {
-        for address in CHECK_PORTS.map(|port| (Ipv6Addr::UNSPECIFIED, port)) {
+        for port in CHECK_PORTS.into_iter().chain([LOCAL]) {
+            let address = (Ipv6Addr::UNSPECIFIED, port);
             let bind = || Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?));
             // They stay open until the test's process ends.
             std::mem::forget(node.machine().namespace().within(bind)?);
@@ -364,7 +369,7 @@ fn attack(cluster: &Cluster, ring: usize) -> Outcome {
         stranger.send(&ping.encode(0), node)?;
         cluster
             .lab
-            .wait_for("an echo request to arrive", PATIENCE, || {
+            .wait_for("an echo request to arrive", WAIT_TIMEOUT, || {
                 admitted.read() == [0]
             })?;
     }
@@ -508,7 +513,7 @@ fn attack_from_blocked_network(sandbox: Sandbox, speaker: Option<Speaker>) -> Ou
         let mut seen = BTreeSet::new();
         cluster
             .lab
-            .wait_for("the packet with the real source", PATIENCE, || {
+            .wait_for("the packet with the real source", WAIT_TIMEOUT, || {
                 packets
                     .iter()
                     .try_for_each(|packet| stranger.send(packet, node))
@@ -598,7 +603,7 @@ fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: S
         )?;
     }
     let mut arrived = BTreeSet::new();
-    cluster.lab.wait_for("the last packet", PATIENCE, || {
+    cluster.lab.wait_for("the last packet", WAIT_TIMEOUT, || {
         arrived.extend(admitted.read());
         arrived.contains(&6)
     })?;

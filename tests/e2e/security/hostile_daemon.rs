@@ -2,17 +2,20 @@
 //! to the launcher.
 
 use std::error::Error;
+use std::io::Read;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use chinthe_config::{Route, SharedPort, SpreadPorts, Transport};
-use chinthe_core::guard::{GuardVip, Inherited, ProbeTarget, Report, Ring, Shares, VipOrder};
+use chinthe_core::guard::{
+    GuardVip, Inherited, ProbeTarget, Report, Ring, Shares, VipOrder, VipReport,
+};
 use chinthe_core::timing::{SLOWEST, Timing};
-use chinthe_core::{Incarnation, Mac, MemberId, Time, VipId};
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use chinthe_core::{ConnectionList, Incarnation, Mac, MemberId, TcpConnection, Time, VipId};
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 use chinthe_privileged::forwarding::{
-    self, Change, Connection, DesiredState, ForwarderReport, Frontend, Message,
+    self, Connection, ConnectionChange, DesiredState, ForwarderReport, Frontend, Message,
 };
 use chinthe_privileged::guard::{GuardConfig, Order};
 use chinthe_privileged::launcher::channel::{Channel, Received};
@@ -21,16 +24,18 @@ use chinthe_privileged::launcher::{Reply, Request, Role};
 use chinthe_wire::seal::{self, Keyring};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use serde::de::DeserializeOwned;
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::security::forged_packets::{ACK, SYN};
 use crate::security::privileges::fields;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, PATIENCE, VIP, has_address, is_ready};
+use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks),
     test_fn!(the_guard_refuses_vips_routes_and_ports_that_the_file_lacks),
+    test_fn!(the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate),
     test_fn!(the_forwarder_refuses_ports_and_backends_that_the_file_lacks),
 ];
 
@@ -67,12 +72,12 @@ struct Attacker {
 
 impl Attacker {
     fn take_over(sandbox: Sandbox) -> Fallible<Self> {
-        let lab = scene::post(sandbox)
+        let lab = scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Text(CONFIG.into()))
             .start()?;
         let node = lab.node("ha1")?;
-        lab.wait_for("the VIP", PATIENCE, || {
+        lab.wait_for("the VIP", WAIT_TIMEOUT, || {
             is_ready(node) && has_address(node.machine(), VIP.into())
         })?;
         node.stop_daemon()?;
@@ -82,7 +87,7 @@ impl Attacker {
         let is_stopped = || {
             fields(daemon, "State").is_ok_and(|all| all.iter().all(|state| state.starts_with('T')))
         };
-        lab.wait_for("all threads to stop", PATIENCE, is_stopped)?;
+        lab.wait_for("all threads to stop", WAIT_TIMEOUT, is_stopped)?;
         let daemon = pidfd_open(daemon, PidfdFlags::empty())?;
         Ok(Self {
             launcher: Channel::new(pidfd_getfd(daemon, 0, PidfdGetfdFlags::empty())?),
@@ -102,12 +107,13 @@ impl Attacker {
     ) -> Fallible<Result<Option<OwnedFd>, i32>> {
         self.launcher.send(request, attached)?;
         let mut answer = None;
-        self.lab.wait_for("the launcher's reply", PATIENCE, || {
-            if let Ok(Received::Messages(mut replies, file)) = self.launcher.receive() {
-                answer = replies.pop().map(|Reply(result)| result.map(|()| file));
-            }
-            answer.is_some()
-        })?;
+        self.lab
+            .wait_for("the launcher's reply", WAIT_TIMEOUT, || {
+                if let Ok(Received::Messages(mut replies, file)) = self.launcher.receive() {
+                    answer = replies.pop().map(|Reply(result)| result.map(|()| file));
+                }
+                answer.is_some()
+            })?;
         Ok(answer.ok_or("no reply")?)
     }
 
@@ -121,7 +127,7 @@ impl Attacker {
     /// Replaces the guard or the forwarder by one that obeys the attacker.
     fn replace(&mut self, role: Role, name: &str) -> Fallible<Channel> {
         self.tell(&Request::Kill(role), None)?;
-        self.lab.wait_for("its end", PATIENCE, || {
+        self.lab.wait_for("its end", WAIT_TIMEOUT, || {
             self.node().processes(name).is_empty()
         })?;
         let (channel, socket) = Channel::pair()?;
@@ -136,7 +142,7 @@ impl Attacker {
         select: impl Fn(M) -> Option<T>,
     ) -> Fallible<T> {
         let mut found = None;
-        self.lab.wait_for("a report", PATIENCE, || {
+        self.lab.wait_for("a report", WAIT_TIMEOUT, || {
             while let (None, Ok(Received::Messages(messages, _))) = (&found, channel.receive()) {
                 found = messages.into_iter().find_map(&select);
             }
@@ -255,13 +261,9 @@ fn the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks(sandbox: San
     Ok(())
 }
 
-fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox) -> Outcome {
-    if !has_tools() {
-        return Ok(());
-    }
-    let mut attacker = Attacker::take_over(sandbox)?;
+/// A guard's configuration that the file allows, for the node with the address `own`.
+fn named_guard_config(own: IpAddr) -> GuardConfig {
     let id = VipId(1);
-    let own = attacker.node().machine().address().into();
     let sealer = Keyring::new(&[7; 32], "c").sealer(
         seal::Channel::Guard,
         MemberId(1),
@@ -278,8 +280,8 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         local_ports: [].into(),
         inherited: Inherited::default(),
     };
-    let named = GuardConfig {
-        vips: vec![vip.clone()],
+    GuardConfig {
+        vips: vec![vip],
         routes: Vec::new(),
         former_routes: Vec::new(),
         former_addresses: Vec::new(),
@@ -291,8 +293,105 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
             interval: Duration::from_millis(100),
             hang_timeout: Duration::from_secs(2),
         },
-        sealer: sealer.clone(),
+        sealer,
+    }
+}
+
+fn the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !has_tools() {
+        return Ok(());
+    }
+    let mut attacker = Attacker::take_over(sandbox)?;
+    let own = attacker.node().machine().address().into();
+    let config = named_guard_config(own);
+    let vip = config.vips[0].id;
+    let mut guard = attacker.replace(Role::Guard, "guard")?;
+    guard.send(&Order::Start(config), None)?;
+
+    let victim = attacker.lab.machine("client")?;
+    let open = || Socket::new(Domain::IPV4, Type::RAW.nonblocking(), Some(Protocol::TCP));
+    let capture = victim.namespace().within(open)?;
+    capture.set_recv_buffer_size(1 << 20)?;
+    let order = |server: IpAddr, port, count| {
+        let connection = TcpConnection {
+            server: (server, port),
+            client: (victim.address().into(), SSH),
+        };
+        let connections = vec![connection; count];
+        Order::ResetClients(ConnectionList { vip, connections })
     };
+    let hold = VipOrder::Hold {
+        until: Time::from_nanos(u64::MAX),
+        term: 1,
+        opens_fence: true,
+    };
+    // The kernel would send from a draining VIP, and from the node's own address.
+    let is_released = |report| matches!(report, Report::Vip(_, VipReport::Released)).then_some(());
+    guard.send(&Order::Vip(vip, VipOrder::Release { drain: true }), None)?;
+    attacker.expect(&mut guard, is_released)?;
+    guard.send(&order(VIP.into(), 1, 1), None)?;
+    guard.send(&Order::Vip(vip, hold), None)?;
+    attacker.expect(&mut guard, |report| {
+        matches!(report, Report::Vip(_, VipReport::Held { .. })).then_some(())
+    })?;
+    guard.send(&order(own, 2, 1), None)?;
+    guard.send(&order(FOREIGN, 3, 1), None)?;
+
+    guard.send(&order(VIP.into(), 4, 1), None)?;
+    let mut packet = [0; 100];
+    let mut length = 0;
+    attacker.lab.wait_for("a segment", WAIT_TIMEOUT, || {
+        (&capture)
+            .read(&mut packet)
+            .map(|read| length = read)
+            .is_ok()
+    })?;
+    let (source, segment) = (&packet[12..16], &packet[20..length]);
+    assert_eq!(source, VIP.octets());
+    assert_eq!(segment[..2], [0, 4], "the source port");
+    assert_eq!((segment.len(), segment[13]), (20, SYN | ACK));
+
+    let counter = "table ip test { chain out { type filter hook output priority 0; tcp sport 5 counter drop; }; }";
+    let nft = |command| {
+        attacker
+            .node()
+            .machine()
+            .command("nft")
+            .arg(command)
+            .succeed()
+    };
+    nft(counter)?;
+    guard.send(&Order::Vip(vip, hold), None)?;
+    guard.send(&order(VIP.into(), 5, 8000), None)?;
+    let count = || {
+        let listing = nft("list table ip test").ok()?;
+        listing
+            .split("packets ")
+            .nth(1)?
+            .split(' ')
+            .next()?
+            .parse::<u32>()
+            .ok()
+    };
+    attacker
+        .lab
+        .wait_for("the segments", WAIT_TIMEOUT, || count() >= Some(1499))?;
+    assert!(!holds_within(Duration::from_secs(1), || count() > Some(1500)));
+    Ok(())
+}
+
+fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox) -> Outcome {
+    if !has_tools() {
+        return Ok(());
+    }
+    let mut attacker = Attacker::take_over(sandbox)?;
+    let own = attacker.node().machine().address().into();
+    let named = named_guard_config(own);
+    let vip = named.vips[0].clone();
+    let id = vip.id;
+    let sealer = named.sealer.clone();
     let with_vip = |vip| GuardConfig {
         vips: vec![vip],
         ..named.clone()
@@ -519,7 +618,7 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
         .copied()
         .chain([(service, (own, SSH).into()), (service, web1)]);
     let connections = (5000..).zip(replicas).map(|(port, (frontend, backend))| {
-        Change::Open(Connection {
+        ConnectionChange::Open(Connection {
             client: ([10, 0, 0, 1], port).into(),
             frontend,
             backend,
@@ -527,15 +626,15 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
         })
     });
     let changes = [
-        Change::Held([VIP.into(), own, FOREIGN].into()),
-        Change::Begin,
+        ConnectionChange::Held([VIP.into(), own, FOREIGN].into()),
+        ConnectionChange::Begin,
     ]
     .into_iter()
     .chain(connections);
     let message = Message::Changes {
         stream,
         number: 0,
-        changes: changes.chain([Change::Complete]).collect(),
+        changes: changes.chain([ConnectionChange::Complete]).collect(),
     };
     for message in [vec![0xff; 100], postcard::to_stdvec(&message)?] {
         forwarder.send(
@@ -557,10 +656,10 @@ fn the_forwarder_refuses_ports_and_backends_that_the_file_lacks(sandbox: Sandbox
     let has_named = || entries().is_ok_and(|entries| entries.contains("sport=5004"));
     attacker
         .lab
-        .wait_for("the entry that the file allows", PATIENCE, has_named)?;
+        .wait_for("the entry that the file allows", WAIT_TIMEOUT, has_named)?;
     attacker.assert_untouched()?;
     forwarder.send(&forwarding::Order::Stop, None)?;
-    Ok(attacker.lab.wait_for("its end", PATIENCE, || {
+    Ok(attacker.lab.wait_for("its end", WAIT_TIMEOUT, || {
         attacker.node().processes("forwarder").is_empty()
     })?)
 }

@@ -14,7 +14,9 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
 use chinthe_wire::secret_id;
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, PATIENCE, POST, Scene, VIP, has_vip, is_ready, sum};
+use crate::support::scene::{
+    self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum,
+};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -52,7 +54,10 @@ const MANY: u64 = 200;
 
 /// The default cluster with a third machine whose daemon isn't started.
 fn start_with_a_third(sandbox: Sandbox) -> Result<Scene, LabError> {
-    let lab = scene::post(sandbox).nodes(3).without_daemons().start()?;
+    let lab = scene::default_cluster(sandbox)
+        .nodes(3)
+        .without_daemons()
+        .start()?;
     for name in ["ha1", "ha2"] {
         lab.node(name)?.start()?;
     }
@@ -101,9 +106,9 @@ fn assert_refused(
     deed()?;
     for (node, before) in nodes.into_iter().zip(counted) {
         let what = format!("{} to refuse it: {reason}", node.name());
-        scene
-            .lab
-            .wait_for(&what, PATIENCE, || rejected(node, reason) >= before + some)?;
+        scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
+            rejected(node, reason) >= before + some
+        })?;
     }
     assert_eq!(account(scene)?, before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
@@ -158,7 +163,7 @@ fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
     let ha3 = scene.node("ha3")?;
     fs::write(
         ha3.config(),
-        POST.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"),
+        DEFAULT_CONFIG.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"),
     )?;
     assert_refused(&scene, "cluster", 20.0, || Ok(ha3.start()?))
 }
@@ -187,11 +192,11 @@ fn of_two_nodes_without_communication_one_takes_an_ipv6_vip(sandbox: Sandbox) ->
 /// Two nodes with different secrets start together, again and again. They only notice each other's
 /// ARP or ND packets.
 fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
-    let text = POST.replace(
+    let text = DEFAULT_CONFIG.replace(
         &format!("address = \"{VIP}\""),
         &format!("address = \"{vip}\""),
     );
-    let lab = scene::post(sandbox)
+    let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
@@ -202,19 +207,21 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
     for _ in 0..ROUNDS {
         ha1.start()?;
         start_with_secret(ha2, &secret)?;
-        lab.wait_for("both to be ready", PATIENCE, || {
+        lab.wait_for("both to be ready", WAIT_TIMEOUT, || {
             is_ready(ha1) && is_ready(ha2)
         })?;
-        lab.wait_for("a node to answer", PATIENCE, || monitor.holder().is_some())?;
+        lab.wait_for("a node to answer", WAIT_TIMEOUT, || {
+            monitor.holder().is_some()
+        })?;
         // If the other one takes the VIP as well, it does so within a few milliseconds.
         let requests = monitor.requests();
-        lab.wait_for("further requests", PATIENCE, || {
+        lab.wait_for("further requests", WAIT_TIMEOUT, || {
             monitor.requests() >= requests + 20
         })?;
         assert_eq!(monitor.double_answers(), 0, "{:?}", monitor.doubles());
         for node in [ha1, ha2] {
             node.terminate()?;
-            node.wait_exit(PATIENCE)?;
+            node.wait_exit(WAIT_TIMEOUT)?;
         }
     }
     Ok(())
@@ -226,7 +233,7 @@ fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     let ha3 = scene.node("ha3")?;
     let own = format!("{name} = \"{address}\"");
     let others = format!("{name} = \"192.168.56.23\"");
-    fs::write(ha3.config(), POST.replace(&own, &others))?;
+    fs::write(ha3.config(), DEFAULT_CONFIG.replace(&own, &others))?;
     let transitions = |name: &str| sum(scene.node(name)?, "chinthe_vip_transitions_total", &[]);
     let before = (transitions("ha1")?, transitions("ha2")?);
     let began = Instant::now();
@@ -239,7 +246,7 @@ fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
     let what = format!("{name} to refuse its own name");
     scene
         .lab
-        .wait_for(&what, PATIENCE, || rejected(real, "own") >= 20.0)?;
+        .wait_for(&what, WAIT_TIMEOUT, || rejected(real, "own") >= 20.0)?;
     assert_eq!((transitions("ha1")?, transitions("ha2")?), before);
     assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
     assert_eq!(scene.client.tally(began).failed(), 0);
@@ -305,7 +312,7 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
     ];
     scene
         .lab
-        .wait_for("datagrams on each channel", PATIENCE, || {
+        .wait_for("datagrams on each channel", WAIT_TIMEOUT, || {
             for sniffer in &mut sniffers {
                 recorded.extend(
                     sniffer
@@ -361,7 +368,7 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
     let mut recorded = Vec::new();
     scene
         .lab
-        .wait_for("datagrams on each channel", PATIENCE, || {
+        .wait_for("datagrams on each channel", WAIT_TIMEOUT, || {
             recorded.extend(
                 sniffers
                     .iter_mut()
@@ -413,7 +420,11 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
                         > started.elapsed().as_secs_f64() * f64::from(rate)
                         && !is_over.load(Ordering::Relaxed)
                     {
-                        thread::park_timeout(Duration::from_millis(1));
+                        #[expect(
+                            clippy::disallowed_methods,
+                            reason = "this limits the rate of the flood"
+                        )]
+                        thread::sleep(Duration::from_millis(1));
                     }
                     if is_over.load(Ordering::Relaxed) {
                         break;
@@ -456,18 +467,18 @@ fn a_forged_claim_is_counted_and_answered(sandbox: Sandbox) -> Outcome {
         scene.lab.claim("web1", VIP)?;
         scene
             .lab
-            .wait_for("the claim to be counted", PATIENCE, || {
+            .wait_for("the claim to be counted", WAIT_TIMEOUT, || {
                 conflicts() >= f64::from(claim)
             })?;
     }
-    scene.lab.wait_for("ha1 to announce it", PATIENCE, || {
+    scene.lab.wait_for("ha1 to announce it", WAIT_TIMEOUT, || {
         scene.arp_monitor.announcements("ha1") > announced
     })?;
     // The client uses the latest announcement, which is again that of ha1.
     let since = Instant::now();
     scene
         .lab
-        .wait_for("the client to be served", PATIENCE, || {
+        .wait_for("the client to be served", WAIT_TIMEOUT, || {
             scene.client.answered_since(since)
         })?;
     assert!(
@@ -476,9 +487,11 @@ fn a_forged_claim_is_counted_and_answered(sandbox: Sandbox) -> Outcome {
         scene.client.gap(began)
     );
     assert_eq!(account(&scene)?, before);
-    scene.lab.wait_for("the event in the log", PATIENCE, || {
-        ha1.log_text().contains("vip.conflict")
-    })?;
+    scene
+        .lab
+        .wait_for("the event in the log", WAIT_TIMEOUT, || {
+            ha1.log_text().contains("vip.conflict")
+        })?;
     scene.assert_one_answerer();
     Ok(())
 }

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::reload::with;
-use crate::support::scene::PATIENCE;
+use crate::support::scene::WAIT_TIMEOUT;
 
 const CONFIGURATION: &str = include_str!("../../../dashboards/alertmanager.yml");
 
@@ -124,8 +124,8 @@ pub(crate) struct Alertmanager {
 }
 
 impl Alertmanager {
-    /// Starts Alertmanager in the lab's hub, with shorter times. All its files are in `folder`.
-    pub(crate) fn start(folder: &Path) -> Result<Self, Box<dyn Error>> {
+    /// Starts Alertmanager in the lab's hub, with shorter times. All its files are in `directory`.
+    pub(crate) fn start(directory: &Path) -> Result<Self, Box<dyn Error>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let receiver = "  - name: chinthe\n";
         let url = format!("http://{}/", listener.local_addr()?);
@@ -140,8 +140,8 @@ impl Alertmanager {
             "group_wait: 500ms",
         );
         let text = with(&text, "group_interval: 5m", "group_interval: 500ms");
-        fs::create_dir(folder)?;
-        fs::write(folder.join("alertmanager.yml"), text)?;
+        fs::create_dir(directory)?;
+        fs::write(directory.join("alertmanager.yml"), text)?;
         let (sender, webhook) = mpsc::channel();
         thread::spawn(move || {
             let requests = listener.incoming().flatten();
@@ -153,7 +153,7 @@ impl Alertmanager {
             .args(["--config.file=alertmanager.yml", "--storage.path=data"])
             .args(["--cluster.listen-address=", "--log.level=warn"])
             .arg(format!("--web.listen-address=127.0.0.1:{PORT}"))
-            .current_dir(folder)
+            .current_dir(directory)
             .stdin(Stdio::null())
             .spawn()?;
         let alertmanager = Self {
@@ -162,7 +162,7 @@ impl Alertmanager {
             notifications: Vec::new(),
         };
         assert!(
-            holds_within(PATIENCE, || post(&[]).is_ok()),
+            holds_within(WAIT_TIMEOUT, || post(&[]).is_ok()),
             "Alertmanager doesn't start"
         );
         Ok(alertmanager)
@@ -224,7 +224,7 @@ impl Alertmanager {
     fn await_marker(&mut self, name: &str) -> Outcome {
         post(&[json!({ "labels": { "alertname": name } })])?;
         loop {
-            let notification = self.webhook.recv_timeout(PATIENCE)?;
+            let notification = self.webhook.recv_timeout(WAIT_TIMEOUT)?;
             if notification["groupLabels"]["alertname"] == name {
                 return Ok(());
             }
@@ -260,7 +260,7 @@ fn describe(notification: &Value) -> String {
 fn post(alerts: &[Value]) -> io::Result<()> {
     let body = Value::from(alerts).to_string();
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, PORT))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
     let head = "POST /api/v2/alerts HTTP/1.0\r\nContent-Type: application/json";
     write!(
         stream,

@@ -18,6 +18,7 @@ mod spreading;
 mod start;
 mod tables;
 mod tunnel;
+mod waiting_clients;
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,9 +29,9 @@ use tokio::io::unix::AsyncFd;
 
 use crate::launcher::channel::{Channel, Received};
 use crate::netlink::drops;
-use chinthe_core::guard::{Action, Event, Guard, Report};
+use chinthe_core::guard::{Guard, GuardAction, GuardEvent, Report};
 
-use super::address::Change;
+use super::address::InterfaceEvent;
 use super::clock::now;
 use super::fence::Table;
 use super::protocol::Order;
@@ -48,10 +49,12 @@ use self::routing::Routing;
 use self::spreading::Spreading;
 use self::tables::Tables;
 use self::tunnel::Tunnel;
+use self::waiting_clients::WaitingClients;
 
 pub(super) use self::start::main;
 
-/// How many reports of the kernel are handled together.
+/// The maximum number of netlink notifications about interfaces and addresses that are handled as
+/// one batch.
 const MAX_CHANGES: usize = 256;
 
 struct GuardProcess {
@@ -69,13 +72,14 @@ struct GuardProcess {
     routing: Routing,
     direct_requests: DirectRequests,
     connections: Connections,
+    waiting_clients: WaitingClients,
     peers: Peers,
     has_ended: bool,
 }
 
 impl GuardProcess {
     /// Runs until the daemon is gone.
-    async fn run(mut self, changes: impl Stream<Item = Change> + Unpin) -> io::Result<()> {
+    async fn run(mut self, changes: impl Stream<Item = InterfaceEvent> + Unpin) -> io::Result<()> {
         let mut changes = changes.ready_chunks(MAX_CHANGES);
         let mut network_readable = true;
         let mut rules_changed = true;
@@ -85,7 +89,7 @@ impl GuardProcess {
                 return Ok(());
             }
             let more = network_readable && self.read_replies();
-            self.guard.handle(Event::Deadline, now());
+            self.guard.handle(GuardEvent::Deadline, now());
             self.carry_out_actions().await;
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
                 self.follow_interfaces(None).await;
@@ -94,6 +98,8 @@ impl GuardProcess {
                 .watch(&self.interfaces, &mut self.routing, &self.reporter);
             self.routing.start_if_due(&self.interfaces);
             self.connections.start_if_ordered(self.guard.vips());
+            self.waiting_clients
+                .maintain(self.guard.vips(), &self.reporter);
             self.foreign
                 .remove_if_due(self.guard.vips(), &self.interfaces, &self.peers.socket)
                 .await;
@@ -124,6 +130,7 @@ impl GuardProcess {
                 self.routing.deadline(),
                 self.spreading.deadline(),
                 self.tunnel.retry_at,
+                self.waiting_clients.deadline(),
             ];
             let deadline = due
                 .into_iter()
@@ -148,6 +155,7 @@ impl GuardProcess {
                 () = self.firewall.rules_change() => rules_changed = true,
                 () = self.routing.await_result() => {}
                 () = self.connections.await_result(&self.reporter) => {}
+                () = self.waiting_clients.await_listing(&self.reporter) => {}
                 () = tokio::time::sleep(sleep) => {}
             }
         }
@@ -163,14 +171,15 @@ impl GuardProcess {
             let event = match self.orders.get_mut().receive()? {
                 Received::Messages(orders, _) => self.sort_orders(orders),
                 Received::Nothing => return Ok(()),
-                Received::Closed => Event::DaemonEnded,
+                Received::Closed => GuardEvent::DaemonEnded,
             };
             self.guard.handle(event, now());
         }
     }
 
-    /// Applies the orders that are settings of this process, and returns the others.
-    fn sort_orders(&mut self, orders: Vec<Order>) -> Event {
+    /// Applies the orders that only change settings of this process. Returns the orders for single
+    /// VIPs as an event for the guard's state machine.
+    fn sort_orders(&mut self, orders: Vec<Order>) -> GuardEvent {
         let mut for_vips = Vec::new();
         for order in orders {
             match order {
@@ -203,8 +212,10 @@ impl GuardProcess {
                 } => {
                     self.connections.order(vip, reset, daemon_user);
                 }
+                Order::ResetClients(list) => self.waiting_clients.reset(&list, self.guard.vips()),
                 Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
-                // A kernel without a firewall has none.
+                // Report an empty list if reading fails: a kernel without a firewall has no such
+                // chains.
                 Order::ListDroppingChains => {
                     self.reporter.add(&Report::DroppingChains(
                         drops::dropping().unwrap_or_default(),
@@ -213,7 +224,7 @@ impl GuardProcess {
                 Order::Vip(id, order) => for_vips.push((id, order)),
             }
         }
-        Event::Orders(for_vips)
+        GuardEvent::Orders(for_vips)
     }
 
     async fn carry_out_actions(&mut self) {
@@ -225,7 +236,7 @@ impl GuardProcess {
         self.reporter.send();
     }
 
-    async fn carry_out(&mut self, action: Action) {
+    async fn carry_out(&mut self, action: GuardAction) {
         let Self {
             guard,
             reporter,
@@ -235,23 +246,24 @@ impl GuardProcess {
             ..
         } = self;
         match action {
-            Action::Report(report) => reporter.add(&report),
-            Action::SendReports => reporter.send(),
-            Action::ReportInterfaces => {
-                // Nothing has reported the changes since the last guard.
+            GuardAction::Report(report) => reporter.add(&report),
+            GuardAction::SendReports => reporter.send(),
+            GuardAction::ReportInterfaces => {
+                // Report a change in any case, because changes while no guard was running went
+                // unnoticed.
                 reporter.add(&Report::NetworkChanged);
                 interfaces.report_links();
                 interfaces.report_unknown_subnets();
             }
-            Action::ReadInterfaces => {
+            GuardAction::ReadInterfaces => {
                 self.follow_interfaces(None).await;
                 let unusable = (0..self.interfaces.vips.len())
                     .filter(|vip| !self.interfaces.is_usable_for(*vip));
                 self.guard
-                    .handle(Event::Finished(unusable.collect()), now());
+                    .handle(GuardEvent::Finished(unusable.collect()), now());
             }
 
-            Action::RemoveLeftovers(vips) => {
+            GuardAction::RemoveLeftovers(vips) => {
                 if let Err(refusal) = leases
                     .remove_stale_addresses(&vips, guard, interfaces)
                     .await
@@ -260,56 +272,56 @@ impl GuardProcess {
                     self.has_ended = true;
                 }
             }
-            Action::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
-            Action::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
-            Action::RemoveFromLoopback(vips) => {
+            GuardAction::AddAddresses(vips) => leases.add(&vips, guard, interfaces).await,
+            GuardAction::RemoveAddresses(vips) => leases.remove(&vips, guard, interfaces).await,
+            GuardAction::RemoveFromLoopback(vips) => {
                 leases.remove_from_loopback(&vips, guard, interfaces).await;
             }
-            Action::Renew(vips) => {
+            GuardAction::Renew(vips) => {
                 firewall.renew(&vips, guard.vips(), interfaces);
                 leases.renew(&vips, guard, interfaces);
             }
-            Action::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
-            Action::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
-            Action::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
+            GuardAction::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
+            GuardAction::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
+            GuardAction::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
 
-            Action::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
-            Action::OpenFence(vips) => {
+            GuardAction::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
+            GuardAction::OpenFence(vips) => {
                 firewall
                     .open_fence(Table::open, &vips, guard.vips(), interfaces)
                     .await;
             }
-            Action::ExtendFence(vips) => {
+            GuardAction::ExtendFence(vips) => {
                 firewall
                     .open_fence(Table::extend, &vips, guard.vips(), interfaces)
                     .await;
             }
-            Action::CloseFence(vips) => firewall.close_fence(&vips).await,
-            Action::RemoveFence(vips) => firewall.fence.remove_around(&vips),
-            Action::UninstallFence(blocked) => {
+            GuardAction::CloseFence(vips) => firewall.close_fence(&vips).await,
+            GuardAction::RemoveFence(vips) => firewall.fence.remove_around(&vips),
+            GuardAction::UninstallFence(blocked) => {
                 firewall
                     .uninstall_fence(blocked.map(|vip| interfaces.of(vip)))
                     .await;
             }
 
-            Action::Announce(vips) => self.announce(&vips),
-            Action::ReadAnswers => _ = self.read_replies(),
-            Action::Ping(vip, range) => {
+            GuardAction::Announce(vips) => self.announce(&vips),
+            GuardAction::ReadAnswers => _ = self.read_replies(),
+            GuardAction::Ping(vip, range) => {
                 network::ping(
                     &guard.vips()[vip].config.addresses[range],
                     interfaces.of(vip),
                 );
             }
-            Action::Probe(vip, range, target) => {
+            GuardAction::Probe(vip, range, target) => {
                 network::probe(
                     &guard.vips()[vip].config.addresses[range],
                     target,
                     interfaces.of(vip),
                 );
             }
-            Action::Resign(resignations) => self.peers.resign(resignations),
-            Action::Pause(time) => tokio::time::sleep(time).await,
-            Action::Exit => {
+            GuardAction::Resign(resignations) => self.peers.resign(resignations),
+            GuardAction::Pause(time) => tokio::time::sleep(time).await,
+            GuardAction::Exit => {
                 firewall.move_rules.finish().await;
                 self.tunnel.remove(&interfaces.kernel).await;
                 self.tables.remove().await;
@@ -319,8 +331,8 @@ impl GuardProcess {
         }
     }
 
-    /// Announces VIPs to all machines, and then to single ones. True marks the first announcement
-    /// of a hold.
+    /// Announces VIPs by broadcast, and then by direct requests to single machines. Each VIP comes
+    /// with whether this is the first announcement of its hold.
     fn announce(&mut self, vips: &[(usize, bool)]) {
         let Self {
             guard,
@@ -351,7 +363,8 @@ impl GuardProcess {
         }
     }
 
-    /// Reads what other machines have sent. True if there may be more.
+    /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard. Returns
+    /// true if more may be queued.
     fn read_replies(&mut self) -> bool {
         let (events, more) = network::read_replies(&self.interfaces, &mut self.reachability);
         for event in events {
@@ -362,17 +375,18 @@ impl GuardProcess {
 
     /// Reads the state of the interfaces that these changes concern, or of all. Adapts to it, and
     /// reports it.
-    async fn follow_interfaces(&mut self, changes: Option<&[Change]>) {
+    async fn follow_interfaces(&mut self, changes: Option<&[InterfaceEvent]>) {
         let affected = match changes {
             Some(changes) => self.interfaces.record_changes(changes),
             None => (0..self.interfaces.all.len()).collect(),
         };
+        self.spreading.is_outdated |= !affected.is_empty();
         let changes = changes.unwrap_or_default();
         for change in changes {
             self.firewall.fence.record_change(change, now());
             self.routing.mark_outdated();
         }
-        let mut is_replaced = changes.contains(&Change::Unknown);
+        let mut is_replaced = changes.contains(&InterfaceEvent::Unknown);
         let mut newly_usable = Vec::new();
         for at in affected {
             let Some(update) = self.interfaces.update(at).await else {
@@ -392,11 +406,12 @@ impl GuardProcess {
         for at in newly_usable {
             self.interfaces.forget_unresolved(at).await;
         }
-        // The daemon opens its own sockets before it takes a VIP.
+        // Report the changed network before the links, so that the daemon opens its sockets on the
+        // interface before it takes a VIP there.
         if is_replaced
             || changes
                 .iter()
-                .any(|change| matches!(change, Change::Address { .. }))
+                .any(|change| matches!(change, InterfaceEvent::Address { .. }))
         {
             self.foreign.check_at = Some(now());
             self.reporter.add(&Report::NetworkChanged);
