@@ -31,6 +31,10 @@ const ATTEMPTS: u8 = 3;
 /// The time between two SYN-ACKs to a client. Linux replies to at most one in 500 ms.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The first SYN-ACKs wait this long after the ring has given a node up. The guards of all nodes have
+/// to remove their rule against resets first, or the clients would wait for the second attempt.
+const FIRST_DELAY: Duration = Duration::from_millis(250);
+
 /// The segments are sent in bursts of this size, with this pause: 10,000 in a second.
 const BURST: usize = 200;
 const BURST_PAUSE: Duration = Duration::from_millis(20);
@@ -117,6 +121,10 @@ impl WaitingClients {
             pending.extend(
                 orphaned.filter(|stored| stored.attempts < ATTEMPTS && resets(stored.list.vip)),
             );
+        }
+        if self.deadline.is_none() && !pending.is_empty() {
+            self.deadline = Some(now + FIRST_DELAY);
+            return Vec::new();
         }
         self.deadline = (!pending.is_empty()).then_some(now + BURST_PAUSE);
 
@@ -253,7 +261,7 @@ mod tests {
         let connections: usize = stored.map(|stored| stored.list.connections.len()).sum();
         assert!(connections * size_of::<TcpConnection>() < 4_500_000);
 
-        holder.wait(HANG_TIMEOUT, false);
+        assert!(holder.wait(HANG_TIMEOUT + FIRST_DELAY, false).is_empty());
         let sent = holder.wait(Duration::from_secs(1), false);
         assert_eq!(sent[0], 9_999);
         assert!((9_000..=10_000).contains(&(sent.len() * ConnectionList::MAX_LENGTH)));
