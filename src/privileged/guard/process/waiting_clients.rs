@@ -23,12 +23,13 @@ use chinthe_wire::tcp;
 const BURST: usize = 16;
 const BURST_PAUSE: Duration = Duration::from_millis(40);
 
-/// The guard sends at most `MAX_SEGMENTS` SYN-ACKs per `PERIOD`, whatever the daemon orders. A
-/// daemon that is not compromised orders at most two thirds of that.
+/// The guard sends at most `MAX_SEGMENTS` SYN-ACKs per `PERIOD`, even if a compromised daemon
+/// orders more. A working daemon orders 10,000 per second, which stays below this limit.
 const MAX_SEGMENTS: usize = 1500;
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// A node with more lists, which is about 2,500 connections, makes them less often.
+/// With more lists than this, which is about 2,500 connections, the guard reads its sockets only
+/// every [`ConnectionList::LONG_INTERVAL`], to save CPU time.
 const MANY_LISTS: usize = 40;
 
 /// This node's connections at its VIPs, from one read of the kernel's sockets.
