@@ -12,6 +12,7 @@
 
 mod continuity;
 mod election;
+mod generated;
 mod kernels;
 mod lab;
 mod migration;
@@ -34,6 +35,7 @@ fn main() -> ExitCode {
     if let Some(status) = session_process::main() {
         return status;
     }
+    let generated = generated::tests();
     let topics = [
         continuity::TESTS,
         election::TESTS,
@@ -45,7 +47,7 @@ fn main() -> ExitCode {
         security::TESTS,
         kernels::TESTS,
         lab::TESTS,
-        &[recipes::TESTS],
+        &[recipes::TESTS, generated.as_slice()],
     ];
     harness::main(&topics.concat().concat())
 }

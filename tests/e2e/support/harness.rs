@@ -48,6 +48,7 @@ pub(crate) struct Test {
 enum Body {
     Inside(fn(Sandbox) -> Outcome),
     Outside(fn() -> Outcome),
+    Seeded(fn(Sandbox, u64) -> Outcome, u64),
 }
 
 impl Test {
@@ -59,6 +60,15 @@ impl Test {
     /// A test that starts labs from outside.
     pub(crate) const fn outside(path: &'static str, body: fn() -> Outcome) -> Self {
         Self::new(path, Body::Outside(body))
+    }
+
+    /// A test inside a sandbox that gets a seed. Its name ends with the seed.
+    pub(crate) const fn seeded(
+        path: &'static str,
+        body: fn(Sandbox, u64) -> Outcome,
+        seed: u64,
+    ) -> Self {
+        Self::new(path, Body::Seeded(body, seed))
     }
 
     const fn new(path: &'static str, body: Body) -> Self {
@@ -73,9 +83,14 @@ impl Test {
         }
     }
 
-    fn name(&self) -> &'static str {
-        self.path
-            .trim_start_matches(concat!(env!("CARGO_CRATE_NAME"), "::"))
+    fn name(&self) -> String {
+        let path = self
+            .path
+            .trim_start_matches(concat!(env!("CARGO_CRATE_NAME"), "::"));
+        match self.body {
+            Body::Seeded(_, seed) => format!("{path}::seed_{seed}"),
+            Body::Inside(_) | Body::Outside(_) => path.to_owned(),
+        }
     }
 
     /// Changes the time limit.
@@ -242,25 +257,28 @@ fn run_one(tests: &[Test], name: &str) -> ExitCode {
     };
     match body {
         Body::Outside(body) => verdict(body),
-        Body::Inside(body) => {
-            let inside = |mut sandbox: Sandbox| {
-                // Clients and web servers are threads of this process.
-                chinthe_proxy::grow_descriptor_table();
-                sandbox.prepare_hosts_with(host::prepare);
-                let status = verdict(|| body(sandbox));
-                if status == ExitCode::SUCCESS {
-                    return 0;
-                }
-                // A test that failed before its lab started has no logs.
-                let _ = show_logs(&mut io::stderr());
-                1
-            };
-            enter(inside).unwrap_or_else(|e| {
-                eprintln!("{e}");
-                ExitCode::FAILURE
-            })
-        }
+        Body::Inside(body) => verdict_in_sandbox(body),
+        Body::Seeded(body, seed) => verdict_in_sandbox(|sandbox| body(sandbox, seed)),
     }
+}
+
+fn verdict_in_sandbox(body: impl FnOnce(Sandbox) -> Outcome) -> ExitCode {
+    let inside = |mut sandbox: Sandbox| {
+        // Clients and web servers are threads of this process.
+        chinthe_proxy::grow_descriptor_table();
+        sandbox.prepare_hosts_with(host::prepare);
+        let status = verdict(|| body(sandbox));
+        if status == ExitCode::SUCCESS {
+            return 0;
+        }
+        // A test that failed before its lab started has no logs.
+        let _ = show_logs(&mut io::stderr());
+        1
+    };
+    enter(inside).unwrap_or_else(|e| {
+        eprintln!("{e}");
+        ExitCode::FAILURE
+    })
 }
 
 fn verdict(body: impl FnOnce() -> Outcome) -> ExitCode {
@@ -299,7 +317,7 @@ fn run_process(test: &Test, shows_output: bool) -> Result<String, String> {
         command = Command::new("unshare");
         command.arg("--map-root-user").arg(own_program());
     }
-    command.args([RUN_ONE, test.name()]).stdin(Stdio::null());
+    command.args([RUN_ONE, &test.name()]).stdin(Stdio::null());
     if shows_output {
         drop(writer);
     } else {

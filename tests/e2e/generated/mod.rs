@@ -1,0 +1,14 @@
+//! Tests that generate their configuration and their events from a seed.
+
+mod seeds;
+
+use crate::support::harness::Test;
+
+/// One test for each selected seed of each generator.
+pub(crate) fn tests() -> Vec<Test> {
+    let generators: &[seeds::Generator] = &[];
+    generators
+        .iter()
+        .flat_map(seeds::Generator::tests)
+        .collect()
+}
