@@ -1,12 +1,13 @@
 //! Tests that generate their configuration and their events from a seed.
 
+mod beside_haproxy;
 mod seeds;
 
 use crate::support::harness::Test;
 
 /// One test for each selected seed of each generator.
 pub(crate) fn tests() -> Vec<Test> {
-    let generators: &[seeds::Generator] = &[];
+    let generators: &[seeds::Generator] = &[beside_haproxy::GENERATOR];
     generators
         .iter()
         .flat_map(seeds::Generator::tests)

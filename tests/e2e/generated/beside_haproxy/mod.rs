@@ -1,0 +1,106 @@
+//! A generated haproxy.cfg runs in the real haproxy, and its import in chinthe. Both get the same
+//! clients, backends and event at the same time. No client may be worse off with chinthe.
+//!
+//! ```text
+//!   seed ── plan ──┬── haproxy_cfg ── proxies ──┬── run ── record ── properties ── exceptions
+//!                  └── clients, backends ───────┘
+//! ```
+//!
+//! Each proxy has a machine of its own. Clients and backends use its loopback interface, so all
+//! addresses are equal on both sides.
+
+mod backends;
+mod clients;
+mod exceptions;
+mod generator;
+mod haproxy_cfg;
+mod plan;
+mod properties;
+mod proxies;
+mod record;
+mod run;
+
+use std::fs;
+
+use chinthe_lab::Sandbox;
+
+use super::seeds::Generator;
+use crate::support::harness::{Outcome, is_installed};
+
+use properties::Difference;
+use proxies::Proxies;
+
+pub(super) const GENERATOR: Generator = Generator {
+    path: module_path!(),
+    // 4: a name, `random` and a queue. 23: a primary fails. 25: one of several servers fails.
+    // 86, 107: sticky clients. 67: a reload near a limit. 92: one server twice.
+    fixed_seeds: &[4, 23, 25, 67, 86, 92, 107],
+    body: no_client_is_worse_off_than_with_haproxy,
+};
+
+/// A difference counts if each of so many runs has it.
+const RUNS: u8 = 3;
+
+/// Each run that a busy machine has disturbed adds another one, up to this number in all.
+const MOST_RUNS: u8 = 6;
+
+/// The programs that the test needs, each with its Debian package.
+const NEEDS: [(&str, &str); 3] = [
+    ("haproxy", "haproxy"),
+    ("dnsmasq", "dnsmasq-base"),
+    ("nft", "nftables"),
+];
+
+fn no_client_is_worse_off_than_with_haproxy(sandbox: Sandbox, seed: u64) -> Outcome {
+    if !NEEDS
+        .iter()
+        .all(|(program, package)| is_installed(program, package))
+    {
+        return Ok(());
+    }
+    exceptions::assert_that_the_guide_has_them();
+    let plan = generator::generate(seed);
+    println!(
+        "seed {seed}: {plan:?}\n\n{}",
+        haproxy_cfg::text(&plan, &plan.servers)
+    );
+    let lab = proxies::create_lab(sandbox)?;
+    let mut repeated: Vec<Difference> = Vec::new();
+    let mut runs = RUNS;
+    for number in 1..=MOST_RUNS {
+        let proxies = Proxies::on(&lab, &plan)?;
+        let record = run::perform(&plan, &proxies, number)?;
+        let mut differences = properties::compare(&plan, &record);
+        differences.retain(|difference| {
+            let exception = exceptions::find(&plan, difference);
+            println!(
+                "run {number}: {difference} ({})",
+                exception.unwrap_or("unexpected")
+            );
+            let is_repeated = repeated.iter().any(|earlier| earlier.is_like(difference));
+            exception.is_none() && (number == 1 || is_repeated)
+        });
+        repeated = differences;
+        if repeated.is_empty() {
+            return Ok(());
+        }
+        runs = MOST_RUNS.min(runs + u8::from(record.is_disturbed));
+        if number == runs {
+            println!(
+                "\n{}\n{record}",
+                fs::read_to_string(proxies.chinthe.config())?
+            );
+            break;
+        }
+        proxies.reboot_machines()?;
+    }
+    let lines: String = repeated
+        .iter()
+        .map(|difference| format!("seed {seed}: {difference}\n"))
+        .collect();
+    let command = format!("CHINTHE_GENERATED_SEEDS={seed} tests/run --fresh beside_haproxy");
+    Err(
+        format!("each of {runs} runs has these differences:\n{lines}hint: `{command}` repeats it")
+            .into(),
+    )
+}

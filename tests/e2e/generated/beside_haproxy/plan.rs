@@ -1,0 +1,281 @@
+//! The options, the clients and the event that a seed chooses.
+
+use std::time::Duration;
+
+/// A `maxconn` that the clients never reach.
+pub(super) const HIGH_LIMIT: usize = 1000;
+
+/// The number of a backend's machine, from 1 on.
+pub(super) type Host = u8;
+
+/// Everything that a seed determines. `None` leaves a line out of haproxy.cfg.
+#[derive(Debug, Clone)]
+pub(super) struct Plan {
+    pub(super) event: Event,
+    pub(super) balance: Balance,
+    pub(super) layout: Layout,
+    pub(super) naming: Naming,
+    pub(super) threads: u8,
+    pub(super) limits: Limits,
+    pub(super) timeouts: Timeouts,
+    pub(super) retries: Option<u8>,
+    pub(super) redispatches: bool,
+    pub(super) check: Option<Check>,
+    pub(super) traffic: Traffic,
+    /// The servers of each section at the start. The event happens to the first one.
+    pub(super) servers: Vec<Server>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Event {
+    Nothing,
+    /// The server's program ends.
+    Refuses,
+    /// The server's program ends, and listens again before a second health check can fail.
+    Restarts,
+    /// The server's machine answers nothing any more.
+    Dies,
+    /// The server's machine answers again before a second health check can fail.
+    Pauses,
+    /// The SYN of one connection to the server is lost.
+    LosesPacket,
+    /// The server's program starts for the first time.
+    Returns,
+    /// Only the port of the health check closes, as when a database loses its role.
+    FailsCheck,
+    /// The port of the health check opens for the first time.
+    PassesCheck,
+    Drain,
+    Reload(Change),
+}
+
+/// What a reload changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Nothing,
+    Weight,
+    AddsServer,
+    RemovesServer,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Balance {
+    RoundRobin,
+    StaticRoundRobin,
+    LeastConnections,
+    First,
+    Random,
+    Source,
+    ConsistentSource,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Layout {
+    Listen,
+    FrontendAndBackend,
+    /// One section has two ports, which lead to one port of the servers.
+    TwoPorts,
+    /// One section has two ports, and its servers have no port of their own.
+    TwoKeptPorts,
+    /// Two sections have the same servers, each with another port.
+    TwoSections,
+}
+
+/// How haproxy.cfg refers to a server. A name has two IPv4 addresses and one IPv6 address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Naming {
+    Address(Family),
+    Name,
+    /// A name behind `ipv4@` or `ipv6@`.
+    Prefix(Family),
+    /// A name with `resolve-prefer`.
+    Preference(Family),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Family {
+    Ipv4,
+    Ipv6,
+}
+
+/// The values of `maxconn`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) process: Option<usize>,
+    pub(super) section: Option<usize>,
+    pub(super) server: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timeouts {
+    pub(super) connect: Duration,
+    pub(super) queue: Option<Duration>,
+    /// `timeout client` and `timeout server`.
+    pub(super) idle: Duration,
+}
+
+/// The health check, and the options that depend on it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Check {
+    pub(super) interval: Duration,
+    pub(super) fall: u32,
+    pub(super) rise: u32,
+    /// Whether each `server` line has a `port` for its check alone.
+    pub(super) has_own_port: bool,
+    pub(super) slow_start: Option<Duration>,
+    pub(super) closes_when_down: bool,
+    pub(super) closes_backups: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Traffic {
+    pub(super) has_bursts: bool,
+    /// The largest number of client addresses.
+    pub(super) sources: usize,
+    /// The number of connections that stay open through the event.
+    pub(super) pool: usize,
+    pub(super) is_pool_idle: bool,
+}
+
+/// A `server` line.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Server {
+    /// Unique in a section, from 1 on.
+    pub(super) id: u8,
+    pub(super) host: Host,
+    pub(super) weight: u16,
+    pub(super) is_backup: bool,
+    /// Whether the line's check asks for a role that the host never has.
+    pub(super) lacks_role: bool,
+}
+
+/// The `id` and the host of the server that the event happens to.
+pub(super) const AFFECTED: u8 = 1;
+
+/// The `id` and the host of the server that a reload adds.
+const ADDED: u8 = 9;
+
+impl Plan {
+    /// The ports for clients.
+    pub(super) fn ports(&self) -> &'static [u16] {
+        match self.layout {
+            Layout::Listen | Layout::FrontendAndBackend => &[8000],
+            Layout::TwoPorts | Layout::TwoKeptPorts | Layout::TwoSections => &[8000, 8001],
+        }
+    }
+
+    /// The ports of each section.
+    pub(super) fn sections(&self) -> impl Iterator<Item = &'static [u16]> {
+        let ports_per_section = if self.layout == Layout::TwoSections {
+            1
+        } else {
+            2
+        };
+        self.ports().chunks(ports_per_section)
+    }
+
+    /// The `server` lines after the event.
+    pub(super) fn servers_after(&self) -> Vec<Server> {
+        let mut servers = self.servers.clone();
+        match self.event {
+            Event::Reload(Change::Weight) => servers[0].weight *= 3,
+            Event::Reload(Change::AddsServer) => servers.push(Server {
+                id: ADDED,
+                host: ADDED,
+                ..servers[0]
+            }),
+            Event::Reload(Change::RemovesServer) => servers.retain(|server| server.id != AFFECTED),
+            _ => {}
+        }
+        servers
+    }
+
+    /// The host that gains or loses clients through the event.
+    pub(super) fn changed_host(&self) -> Host {
+        if self.event == Event::Reload(Change::AddsServer) {
+            ADDED
+        } else {
+            AFFECTED
+        }
+    }
+
+    /// The host of each server that is in service and no backup, before the event.
+    pub(super) fn regular_hosts_before(&self) -> Vec<Host> {
+        regular_hosts(&self.servers, self.event.brings_server_back())
+    }
+
+    /// The host of each server that is in service and no backup, after the event.
+    pub(super) fn regular_hosts_after(&self) -> Vec<Host> {
+        regular_hosts(&self.servers_after(), self.event.takes_server_out())
+    }
+
+    /// Whether a server is in its slow start after the event.
+    pub(super) fn has_slow_start(&self) -> bool {
+        self.event.brings_server_back()
+            && self.check.is_some_and(|check| check.slow_start.is_some())
+    }
+}
+
+fn regular_hosts(servers: &[Server], is_affected_out: bool) -> Vec<Host> {
+    servers
+        .iter()
+        .filter(|server| !server.is_backup && !server.lacks_role && server.weight > 0)
+        .filter(|server| !is_affected_out || server.id != AFFECTED)
+        .map(|server| server.host)
+        .collect()
+}
+
+impl Event {
+    pub(super) fn takes_server_out(self) -> bool {
+        matches!(
+            self,
+            Self::Refuses
+                | Self::Dies
+                | Self::FailsCheck
+                | Self::Drain
+                | Self::Reload(Change::RemovesServer)
+        )
+    }
+
+    pub(super) fn brings_server_back(self) -> bool {
+        matches!(self, Self::Returns | Self::PassesCheck)
+    }
+
+    /// Whether the servers or their weights differ afterwards.
+    pub(super) fn changes_servers(self) -> bool {
+        self.takes_server_out()
+            || self.brings_server_back()
+            || matches!(self, Self::Reload(Change::Weight | Change::AddsServer))
+    }
+
+    pub(super) fn is_only_for_check(self) -> bool {
+        matches!(self, Self::FailsCheck | Self::PassesCheck)
+    }
+
+    /// Whether some connects to the server fail or take long.
+    pub(super) fn disturbs_connects(self) -> bool {
+        matches!(
+            self,
+            Self::Refuses | Self::Restarts | Self::Dies | Self::Pauses | Self::LosesPacket
+        )
+    }
+}
+
+impl Balance {
+    pub(super) fn is_sticky(self) -> bool {
+        matches!(self, Self::Source | Self::ConsistentSource)
+    }
+}
+
+impl Limits {
+    pub(super) fn is_any_low(self) -> bool {
+        [self.process, self.section, self.server]
+            .into_iter()
+            .any(is_low)
+    }
+}
+
+/// Whether the clients can reach this limit.
+pub(super) fn is_low(limit: Option<usize>) -> bool {
+    limit.is_some_and(|limit| limit < HIGH_LIMIT)
+}

@@ -1,0 +1,105 @@
+//! The properties that are compared. Being better than haproxy is no difference.
+
+mod choice;
+mod connections;
+mod waiting;
+
+use std::fmt;
+
+use super::plan::Plan;
+use super::record::{Both, Phase, Record, Visit};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Property {
+    /// The clients that haproxy serves are served.
+    Served,
+    /// Clients are not served much later.
+    Delay,
+    /// Waiting clients keep their order.
+    Order,
+    /// A sticky client keeps its server at one port.
+    KeepsServer,
+    /// A sticky client has one server at all ports.
+    SameOnAllPorts,
+    /// The servers get the same shares of the clients.
+    Shares,
+    /// A backup, or a server out of service, gets clients only if haproxy's does.
+    Backup,
+    /// Servers are reached by the address family that the file asks for.
+    Family,
+    /// The same open connections are closed.
+    Closed,
+    /// No `maxconn` is exceeded.
+    Limit,
+}
+
+/// Returns what each side did, if the property doesn't hold.
+type Comparison = fn(&Sample<'_>) -> Option<String>;
+
+const COMPARISONS: [(Property, Comparison); 10] = [
+    (Property::Served, waiting::compare_failures),
+    (Property::Delay, waiting::compare_delays),
+    (Property::Order, waiting::compare_order),
+    (Property::KeepsServer, choice::compare_at_one_port),
+    (Property::SameOnAllPorts, choice::compare_across_ports),
+    (Property::Shares, choice::compare_shares),
+    (Property::Backup, choice::compare_backups),
+    (Property::Family, choice::compare_families),
+    (Property::Closed, connections::compare_fates),
+    (Property::Limit, connections::compare_peaks),
+];
+
+/// The visits of one phase, and the run that they belong to.
+struct Sample<'a> {
+    plan: &'a Plan,
+    record: &'a Record,
+    phase: Phase,
+    visits: Both<Vec<Visit>>,
+}
+
+impl Sample<'_> {
+    fn count(&self, is_counted: impl Fn(&Visit) -> bool) -> Both<usize> {
+        self.visits
+            .map(|visits| visits.iter().filter(|visit| is_counted(visit)).count())
+    }
+}
+
+/// A property that doesn't hold for the clients of one phase.
+pub(super) struct Difference {
+    pub(super) property: Property,
+    pub(super) phase: Phase,
+    seen: String,
+}
+
+impl Difference {
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        (self.property, self.phase) == (other.property, other.phase)
+    }
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} in {:?}: {}", self.property, self.phase, self.seen)
+    }
+}
+
+pub(super) fn compare(plan: &Plan, record: &Record) -> Vec<Difference> {
+    let mut differences = Vec::new();
+    for phase in Phase::ALL {
+        let visits = record.select(|other| other == phase);
+        let sample = Sample {
+            plan,
+            record,
+            phase,
+            visits,
+        };
+        for (property, comparison) in COMPARISONS {
+            differences.extend(comparison(&sample).map(|seen| Difference {
+                property,
+                phase,
+                seen,
+            }));
+        }
+    }
+    differences
+}
