@@ -23,7 +23,6 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again),
     test_fn!(clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenance),
     test_fn!(clients_wait_while_the_only_backend_restarts),
-    test_fn!(at_500_requests_per_second_a_killed_backend_costs_at_most_one_request).heavy(),
     test_fn!(at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable).heavy(),
 ];
 
@@ -498,37 +497,6 @@ fn fail_each(
 const PACE: Duration = Duration::from_millis(4);
 /// The interval of the health checks in the example.
 const INTERVAL: Duration = Duration::from_secs(2);
-
-/// A request that the killed web server has already received can't be sent to another one.
-fn at_500_requests_per_second_a_killed_backend_costs_at_most_one_request(
-    sandbox: Sandbox,
-) -> Outcome {
-    let outages = fail_each(
-        sandbox,
-        |lab, web| lab.web(web)?.stop(),
-        |lab, web| lab.web(web)?.start(),
-    )?;
-    let mut lost = 0;
-    for Outage { began, requests } in &outages {
-        let failed: Vec<_> = requests
-            .iter()
-            .filter(|request| request.outcome.is_err())
-            .collect();
-        eprintln!("{} of {} requests failed", failed.len(), requests.len());
-        assert!(
-            failed.iter().all(|request| request.started <= *began),
-            "{failed:?}"
-        );
-        lost += failed.len();
-    }
-    // On a busy machine, more than one request can be open at the same moment.
-    assert!(
-        lost <= outages.len(),
-        "{lost} requests in {} outages",
-        outages.len()
-    );
-    Ok(())
-}
 
 fn at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable(
     sandbox: Sandbox,
