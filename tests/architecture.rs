@@ -119,6 +119,11 @@ fn the_modules_of_the_core_import_only_from_earlier_ones() {
     assert_imports_point_one_way(Path::new("src/core"));
 }
 
+#[test]
+fn the_modules_of_the_proxy_import_only_from_earlier_ones() {
+    assert_imports_point_one_way(Path::new("src/proxy"));
+}
+
 /// The order of a crate's modules is that of its root file. Tests and links in comments don't count.
 fn assert_imports_point_one_way(directory: &Path) {
     let root_file = directory.join("lib.rs");
@@ -128,10 +133,10 @@ fn assert_imports_point_one_way(directory: &Path) {
         .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'))
         .collect();
     for path in sources(directory) {
-        if path == root_file || path.ends_with("tests.rs") {
+        let name = path.with_extension("");
+        if path == root_file || name.iter().any(|part| part == "tests") {
             continue;
         }
-        let name = path.with_extension("");
         let module = name.iter().nth(2).expect("a path below the crate");
         let rank = order
             .iter()

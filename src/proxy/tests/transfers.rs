@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use super::harness::{
     Backend, LONG, Service, Setup, connect, in_own_process, read_to_end, settings, wait_until,
 };
-use crate::side::PIPE_SIZE;
+use crate::socket::side::PIPE_SIZE;
 use chinthe_config as config;
 
 /// Pseudo-random bytes, in which a misplaced piece is noticed.

@@ -1,0 +1,397 @@
+//! What the connections of one worker share: plan, pools, counters, buffers and the time.
+
+pub(crate) mod service_table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use mio::Registry;
+
+use self::service_table::WorkerPlan;
+use crate::balance::selection::{BackendSelection, PoolTable};
+use crate::counters::worker::{
+    Count, TargetCounters, WorkerBackendCounters, WorkerServiceCounters,
+};
+use crate::limits::load::BackendPermit;
+use crate::limits::sources::SourcePermit;
+use crate::model::clock::now;
+use crate::model::plan::{ServiceIndex, ServicePlan};
+use crate::model::record::ConnectionRecord;
+use crate::model::report::{ConnectFailure, ProxyReport, Rejection, ReportLimiter};
+use crate::model::source::{Source, SourceLimits};
+use crate::socket::connect::ConnectTime;
+use crate::socket::flow::TransferBuffers;
+use chinthe_config::{self as config, IpNet, Timeouts};
+use chinthe_core::{BackendId, PoolTarget, ServiceId, Time};
+
+pub(crate) struct WorkerContext {
+    pub(crate) registry: Registry,
+    pub(crate) config: Arc<WorkerConfig>,
+    pub(crate) shared: Arc<WorkerShared>,
+    pub(crate) pools: Arc<PoolTable>,
+    /// How often the pools were replaced.
+    pub(crate) pools_version: u64,
+    /// Clients that wait for a backend try again in this loop: the pools are new, or a backend has
+    /// accepted a connection.
+    pub(crate) retry_waiting: bool,
+    plan: WorkerPlan,
+    connect_times: BTreeMap<BackendId, ConnectTime>,
+    /// Emptied when plan or pools change.
+    target_counters: BTreeMap<(BackendId, SocketAddr), Arc<TargetCounters>>,
+    /// Addresses of backends to which a socket can't connect itself. Emptied when the pools change.
+    pub(crate) remote_addresses: BTreeSet<IpAddr>,
+    pub(crate) buffers: TransferBuffers,
+    /// This host has run out of file descriptors, memory or ports. The worker then pauses
+    /// accepting.
+    pub(crate) out_of_resources: bool,
+    next_tag: u32,
+    source_limit_reports: ReportLimiter,
+    /// Time at the start of the current loop.
+    pub(crate) now: Time,
+}
+
+impl WorkerContext {
+    pub(crate) fn new(
+        registry: Registry,
+        config: Arc<WorkerConfig>,
+        shared: Arc<WorkerShared>,
+        plan: WorkerPlan,
+    ) -> Self {
+        Self {
+            registry,
+            buffers: TransferBuffers::new(),
+            config,
+            shared,
+            pools: Arc::default(),
+            pools_version: 0,
+            retry_waiting: false,
+            plan,
+            connect_times: BTreeMap::new(),
+            target_counters: BTreeMap::new(),
+            remote_addresses: BTreeSet::new(),
+            out_of_resources: false,
+            next_tag: 0,
+            source_limit_reports: ReportLimiter::default(),
+            now: now(),
+        }
+    }
+
+    /// Returns the addresses to which connections end now.
+    pub(crate) fn set_pools(&mut self, pools: Arc<PoolTable>) -> Vec<(ServiceIndex, SocketAddr)> {
+        let closed = pools.closed_since(&self.pools);
+        self.pools = pools;
+        self.remote_addresses.clear();
+        self.target_counters.clear();
+        self.pools_version += 1;
+        self.retry_waiting |= self.plan.counters.has_waiting_clients();
+        closed
+    }
+
+    pub(crate) fn set_plan(&mut self, plan: WorkerPlan) {
+        self.connect_times
+            .retain(|id, _| plan.counters.backend(*id).is_some());
+        self.target_counters.clear();
+        self.plan = plan;
+    }
+
+    pub(crate) fn service_id(&self, service: ServiceIndex) -> ServiceId {
+        self.plan.services[service.position()].id
+    }
+
+    /// See [`Proxy::watch_clients`](crate::Proxy::watch_clients).
+    #[cold]
+    pub(crate) fn note_client(&self, service: ServiceIndex, client: &std::net::TcpStream) {
+        const MOST_NOTED: usize = 64;
+        if let (Ok(source), Ok(frontend), Ok(mut noted)) = (
+            client.peer_addr(),
+            client.local_addr(),
+            self.shared.accepted.try_lock(),
+        ) && noted.len() < MOST_NOTED
+        {
+            noted.push((self.service_id(service), source.ip(), frontend));
+        }
+    }
+
+    pub(crate) fn timeouts(&self, service: ServiceIndex) -> &Timeouts {
+        &self.plan.services[service.position()].timeouts
+    }
+
+    /// For how long a client begins new attempts while the backends that it may get don't accept it.
+    pub(crate) fn retry_time(&self, service: ServiceIndex) -> Duration {
+        self.timeouts(service)
+            .connect
+            .max(self.pools.verdict_time(service))
+    }
+
+    pub(crate) fn keeps_port(&self, service: ServiceIndex) -> bool {
+        self.plan.services[service.position()].keep_port
+    }
+
+    /// The address at which `target` gets a client that has connected to `frontend`.
+    pub(crate) fn destination(
+        &self,
+        service: ServiceIndex,
+        target: &PoolTarget,
+        frontend: impl FnOnce() -> Option<SocketAddr>,
+    ) -> SocketAddr {
+        let mut address = target.address;
+        if self.keeps_port(service)
+            && let Some(frontend) = frontend()
+        {
+            address.set_port(frontend.port());
+        }
+        address
+    }
+
+    pub(crate) fn keepalive(&self, service: ServiceIndex) -> Option<Duration> {
+        self.plan.services[service.position()].keepalive
+    }
+
+    /// Decides whether a new client is served, and counts it for the limits per source. `Ok(None)`
+    /// if the service has none.
+    pub(crate) fn take_permit(
+        &mut self,
+        service: ServiceIndex,
+        address: IpAddr,
+    ) -> Result<Option<SourcePermit>, Rejection> {
+        let ServicePlan { allow, deny, .. } = &self.plan.services[service.position()];
+        let is_in = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&address));
+        if !allow.is_empty() && !is_in(allow) || is_in(deny) {
+            return Err(Rejection::NotAllowed);
+        }
+        let source = address.into();
+        if !self.limits_sources(service) {
+            return Ok(None);
+        }
+        let limits = self.plan.services[service.position()].source_limits;
+        if let Some(permit) =
+            self.plan.sources[service.position()].take_permit(source, limits, self.now)
+        {
+            return Ok(Some(permit));
+        }
+        if self.source_limit_reports.is_due(self.now) {
+            self.report(ProxyReport::SourceLimit {
+                service: self.service_id(service),
+                source,
+            });
+        }
+        Err(Rejection::SourceLimit)
+    }
+
+    /// Whether the service has an option that depends on the client's address.
+    pub(crate) fn has_rules_for_addresses(&self, service: ServiceIndex) -> bool {
+        let plan = &self.plan.services[service.position()];
+        self.limits_sources(service)
+            || [&plan.allow, &plan.deny, &plan.accept_proxy]
+                .iter()
+                .any(|list| !list.is_empty())
+    }
+
+    /// Whether connections from this address must begin with a PROXY header.
+    pub(crate) fn needs_header(&self, service: ServiceIndex, address: IpAddr) -> bool {
+        self.plan.services[service.position()]
+            .accept_proxy
+            .iter()
+            .any(|network| network.contains(&address))
+    }
+
+    pub(crate) fn limits_sources(&self, service: ServiceIndex) -> bool {
+        self.plan.services[service.position()].source_limits != SourceLimits::NONE
+    }
+
+    /// Counts a connection that is open already, also above the limit.
+    pub(crate) fn add_permit(&self, service: ServiceIndex, source: Source) -> Option<SourcePermit> {
+        self.plan.sources[service.position()].take_permit(source, SourceLimits::NONE, self.now)
+    }
+
+    /// A new tag for a registered socket. Tags repeat after 2³² registrations and are never 0.
+    pub(crate) fn next_tag(&mut self) -> u32 {
+        self.next_tag = self.next_tag.checked_add(1).unwrap_or(1);
+        self.next_tag
+    }
+
+    /// Starts the selection of a backend for a client that has arrived at `since`.
+    pub(crate) fn select_backend(
+        &self,
+        service: ServiceIndex,
+        since: Time,
+        client: impl FnOnce() -> Option<SocketAddr>,
+    ) -> BackendSelection {
+        let address = if self.pools.needs_address(service) {
+            client()
+        } else {
+            None
+        };
+        // A client that has to wait takes its turn afterwards.
+        let shared = &self.plan.shared[service.position()];
+        let turn = if self.pools.has_targets(service) {
+            shared.take_turn()
+        } else {
+            0
+        };
+        let mut selection =
+            BackendSelection::new(service, turn, address.map(|address| address.ip()));
+        if self.now >= since + self.timeouts(service).queue {
+            selection.skip_unchecked();
+        }
+        selection
+    }
+
+    /// `None` for services without a connection log.
+    pub(crate) fn begin_record(
+        &self,
+        service: ServiceIndex,
+        client: impl FnOnce() -> Option<SocketAddr>,
+    ) -> Option<Box<ConnectionRecord>> {
+        let service = self.plan.services[service.position()].logged.as_ref()?;
+        Some(Box::new(ConnectionRecord::new(
+            Arc::clone(service),
+            client(),
+        )))
+    }
+
+    /// The open connections of a service, and those of all services.
+    pub(crate) fn open_connections(&self, service: ServiceIndex) -> (usize, usize) {
+        let shared = &self.plan.shared;
+        (
+            shared[service.position()].open(),
+            shared.iter().map(|shared| shared.open()).sum(),
+        )
+    }
+
+    /// Whether the service has as many connections as it may have, over all workers.
+    pub(crate) fn is_service_full(&self, service: ServiceIndex) -> bool {
+        let limit = self.plan.services[service.position()].max_connections;
+        limit.is_some_and(|limit| self.plan.shared[service.position()].open() >= limit)
+    }
+
+    /// Counts one more open connection of a service. False if it has as many as it may have.
+    pub(crate) fn add_connection(&self, service: ServiceIndex) -> bool {
+        self.plan.shared[service.position()]
+            .add_connection(self.plan.services[service.position()].max_connections)
+    }
+
+    /// Undoes [`add_connection`](Self::add_connection).
+    pub(crate) fn remove_connection(&self, service: ServiceIndex) {
+        self.plan.shared[service.position()].remove_connection();
+    }
+
+    /// Whether a permit at a backend is free, but other clients have waited for it.
+    pub(crate) fn has_queue(&self, service: ServiceIndex) -> bool {
+        self.pools.has_limits()
+            && self.counters(service).waiting.get() > 0
+            && self.pools.has_backend_below_limit(service)
+    }
+
+    /// Whether clients wait because backends may have reached their limits.
+    pub(crate) fn has_clients_waiting_for_permits(&self) -> bool {
+        self.pools.has_limits() && self.plan.counters.has_waiting_clients()
+    }
+
+    pub(crate) fn counters(&self, service: ServiceIndex) -> &WorkerServiceCounters {
+        self.plan.counters.service(service)
+    }
+
+    /// `None` if the plan does not have this backend any more.
+    pub(crate) fn backend_counters(
+        &self,
+        backend: BackendId,
+    ) -> Option<&Arc<WorkerBackendCounters>> {
+        self.plan.counters.backend(backend)
+    }
+
+    /// Counts an established connection. `Relay::close` gives the permit back through the result.
+    pub(crate) fn count_connection(
+        &mut self,
+        target: &PoolTarget,
+        permit: BackendPermit,
+    ) -> Arc<TargetCounters> {
+        let load = permit.keep();
+        let counters = self
+            .target_counters
+            .entry((target.backend, target.address))
+            .or_insert_with(|| {
+                let backend = self
+                    .plan
+                    .counters
+                    .backend(target.backend)
+                    .cloned()
+                    .unwrap_or_default();
+                Arc::new(TargetCounters {
+                    id: target.backend,
+                    backend,
+                    load,
+                })
+            });
+        counters.backend.connections.add(1);
+        counters.backend.active.add(1);
+        Arc::clone(counters)
+    }
+
+    pub(crate) fn count_retry(&self, service: ServiceIndex, record: Option<&mut ConnectionRecord>) {
+        self.counters(service).retries.add(1);
+        if let Some(record) = record {
+            record.retries += 1;
+        }
+    }
+
+    pub(crate) fn report(&self, report: ProxyReport) {
+        (self.config.report)(report);
+    }
+
+    pub(crate) fn report_connect_failure(
+        &self,
+        service: ServiceIndex,
+        target: PoolTarget,
+        reason: ConnectFailure,
+    ) {
+        let PoolTarget {
+            backend, address, ..
+        } = target;
+        if let Some(counters) = self.backend_counters(backend) {
+            counters.count_connect_failure(reason);
+        }
+        // If clients choose the port, a closed one is no failure of the whole backend.
+        if !self.keeps_port(service) {
+            self.report(ProxyReport::ConnectFailed {
+                backend,
+                address,
+                reason,
+            });
+        }
+    }
+
+    pub(crate) fn connect_time(&mut self, backend: BackendId) -> &mut ConnectTime {
+        self.connect_times.entry(backend).or_default()
+    }
+}
+
+/// The constant settings of all workers.
+pub(crate) struct WorkerConfig {
+    pub(crate) settings: config::Proxy,
+    pub(crate) report: Box<dyn Fn(ProxyReport) + Send + Sync>,
+    pub(crate) log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
+    /// How many connections one worker may have.
+    pub(crate) max_connections: usize,
+    /// How many local ports its UDP sessions may use.
+    pub(crate) max_sessions: usize,
+}
+
+/// What one worker shares with the threads that control the proxy.
+#[derive(Debug, Default)]
+pub(crate) struct WorkerShared {
+    pub(crate) loops: Count,
+    pub(crate) accept_pauses: Count,
+    pub(crate) shortages: Count,
+    pub(crate) cut: Count,
+    /// See `Proxy::watch_clients`.
+    pub(crate) is_watched: AtomicBool,
+    /// The worker only tries to lock it.
+    pub(crate) accepted: Mutex<Vec<AcceptedClient>>,
+}
+
+/// The service of a TCP client, the client's address, and the address to which it has connected.
+pub type AcceptedClient = (ServiceId, IpAddr, SocketAddr);

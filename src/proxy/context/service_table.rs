@@ -1,0 +1,161 @@
+//! The services of the current plan and of earlier ones, with what must survive a reload: counters,
+//! turns and sources.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use crate::balance::selection::{BalancedPool, PoolTable};
+use crate::counters::worker::WorkerCounters;
+use crate::limits::load::Load;
+use crate::limits::sources::SourceCounts;
+use crate::model::clock::now;
+use crate::model::plan::{Plan, ServiceIndex, ServicePlan};
+use chinthe_core::{BackendId, PoolTarget, Pools, ServiceId, Time};
+
+/// All services since the start of the process.
+///
+/// A removed service stays in the table without backends, because its open connections still refer
+/// to it.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceTable {
+    services: Vec<ServicePlan>,
+    shared: Vec<Arc<SharedCounts>>,
+    sources: Vec<Arc<SourceCounts>>,
+    /// The open connections to each address of a backend, also to removed ones.
+    loads: BTreeMap<(BackendId, SocketAddr), Arc<Load>>,
+    /// Since when each service has had neither a usable nor an unchecked backend.
+    unserved_since: Vec<Option<Time>>,
+    /// One entry per worker.
+    pub(crate) counters: Vec<Arc<WorkerCounters>>,
+}
+
+/// What one worker needs of a plan. All vectors are ordered by [`ServiceIndex`].
+#[derive(Debug)]
+pub(crate) struct WorkerPlan {
+    pub(crate) services: Vec<ServicePlan>,
+    pub(crate) shared: Vec<Arc<SharedCounts>>,
+    pub(crate) sources: Vec<Arc<SourceCounts>>,
+    pub(crate) counters: Arc<WorkerCounters>,
+}
+
+/// Counts the connections of one service over all workers.
+#[derive(Debug, Default)]
+pub(crate) struct SharedCounts {
+    /// Since the start, so that the workers share the cycle of backends exactly.
+    turns: AtomicUsize,
+    open: AtomicUsize,
+}
+
+impl ServiceTable {
+    pub(crate) fn new(workers: usize) -> Self {
+        Self {
+            counters: vec![Arc::default(); workers],
+            ..Self::default()
+        }
+    }
+
+    /// Replaces the plan. Returns one [`WorkerPlan`] per worker.
+    pub(crate) fn replan(&mut self, plan: Plan) -> Vec<WorkerPlan> {
+        for service in &mut self.services {
+            service.backends.clear();
+        }
+        for service in plan.services {
+            match self.index_of(service.id) {
+                Some(index) => self.services[index.position()] = service,
+                None => self.services.push(service),
+            }
+        }
+        self.shared.resize_with(self.services.len(), Arc::default);
+        self.sources.resize_with(self.services.len(), Arc::default);
+        self.unserved_since.resize(self.services.len(), None);
+        for counters in &mut self.counters {
+            *counters = Arc::new(counters.for_services(&self.services));
+        }
+        let worker_plan = |counters: &Arc<WorkerCounters>| WorkerPlan {
+            services: self.services.clone(),
+            shared: self.shared.clone(),
+            sources: self.sources.clone(),
+            counters: Arc::clone(counters),
+        };
+        self.counters.iter().map(worker_plan).collect()
+    }
+
+    pub(crate) fn index_of(&self, id: ServiceId) -> Option<ServiceIndex> {
+        self.services
+            .iter()
+            .position(|service| service.id == id)
+            .map(ServiceIndex::at)
+    }
+
+    /// Replaces each id by its index, and drops the entries of unknown services.
+    pub(crate) fn with_indexes<T>(&self, entries: Vec<(ServiceId, T)>) -> Vec<(ServiceIndex, T)> {
+        entries
+            .into_iter()
+            .filter_map(|(id, entry)| Some((self.index_of(id)?, entry)))
+            .collect()
+    }
+
+    /// Prepares `pools` for the workers, and updates since when each service is unserved.
+    pub(crate) fn pool_table(&mut self, mut pools: Pools) -> PoolTable {
+        self.remove_unused_loads();
+        let mut balanced = Vec::new();
+        for position in 0..self.services.len() {
+            let pool = pools
+                .remove(&self.services[position].id)
+                .unwrap_or_default();
+            let mut pool = BalancedPool::new(pool, |target| self.load(target));
+            let since = &mut self.unserved_since[position];
+            *since = pool.is_unserved().then(|| since.unwrap_or(now()));
+            pool.unserved_since = *since;
+            balanced.push(pool);
+        }
+        PoolTable::new(balanced)
+    }
+
+    fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
+        Arc::clone(
+            self.loads
+                .entry((target.backend, target.address))
+                .or_default(),
+        )
+    }
+
+    /// Removes the loads that neither pools nor connections refer to. The addresses of a name can
+    /// change without end.
+    fn remove_unused_loads(&mut self) {
+        self.loads.retain(|_, load| Arc::strong_count(load) > 1);
+    }
+
+    /// Ids of all services, ordered by [`ServiceIndex`].
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> {
+        self.services.iter().map(|service| service.id)
+    }
+}
+
+impl SharedCounts {
+    pub(crate) fn take_turn(&self) -> usize {
+        self.turns.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(crate) fn open(&self) -> usize {
+        self.open.load(Ordering::Relaxed)
+    }
+
+    /// Counts one more open connection, unless the service has as many as it may have.
+    pub(crate) fn add_connection(&self, limit: Option<usize>) -> bool {
+        let Some(limit) = limit else {
+            self.open.fetch_add(1, Ordering::Relaxed);
+            return true;
+        };
+        let next = |open| (open < limit).then_some(open + 1);
+        self.open
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .is_ok()
+    }
+
+    pub(crate) fn remove_connection(&self) {
+        self.open.fetch_sub(1, Ordering::Relaxed);
+    }
+}

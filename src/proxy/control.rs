@@ -1,0 +1,387 @@
+//! The handle by which the daemon starts, changes, observes and stops the workers.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use mio::Waker;
+use socket2::Socket;
+
+use crate::context::service_table::ServiceTable;
+use crate::context::{AcceptedClient, WorkerConfig, WorkerShared};
+use crate::counters::totals::{Counters, Forwarded, ServiceCounters};
+use crate::limits::descriptors;
+use crate::model::clock::now;
+use crate::model::plan::{Plan, ServiceIndex};
+use crate::model::record::{ConnectionRecord, OpenConnection};
+use crate::model::report::ProxyReport;
+use crate::tcp::listing::Listing;
+use crate::udp::session;
+use crate::worker::Worker;
+use crate::worker::inbox::{WorkerInbox, is_closed};
+use chinthe_config as config;
+use chinthe_core::{Pools, ServiceId, Time};
+
+/// The listeners that change together with a [`Plan`].
+#[derive(Debug, Default)]
+pub struct Listeners {
+    /// New sockets from [`listen`](crate::listen), for each worker.
+    pub opened: Vec<Vec<(ServiceId, Socket)>>,
+    /// Addresses at which services no longer listen.
+    pub closed: Vec<(ServiceId, SocketAddr)>,
+}
+
+/// The running proxy. Dropping it cuts all connections; [`stop`](Self::stop) gives them time to
+/// end.
+pub struct Proxy {
+    workers: Vec<WorkerHandle>,
+    /// Workers never lock it.
+    service_table: Mutex<ServiceTable>,
+    /// Connections that the kernel forwards.
+    forwarded: Mutex<Forwarded>,
+    max_connections: usize,
+}
+
+impl Proxy {
+    /// Starts one worker for each vector of `listeners`. Their sockets come from [`listen`](crate::listen).
+    ///
+    /// Clients wait until the first [`set_pools`](Self::set_pools). Workers call `report` and
+    /// `log`, which must not block. Raises the process's soft limit of open files to the hard
+    /// limit.
+    pub fn start(
+        plan: Plan,
+        listeners: Vec<Vec<(ServiceId, Socket)>>,
+        settings: config::Proxy,
+        report: impl Fn(ProxyReport) + Send + Sync + 'static,
+        log: impl Fn(Box<ConnectionRecord>) + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let workers = listeners.len().max(1);
+        let sockets = listeners.iter().map(Vec::len).sum();
+        let max_connections =
+            descriptors::max_connections(settings.max_connections, workers, sockets);
+        let worker_max_connections = max_connections.div_ceil(workers).max(1);
+        let config = Arc::new(WorkerConfig {
+            settings,
+            report: Box::new(report),
+            log: Box::new(log),
+            max_connections: worker_max_connections,
+            max_sessions: session::usable_ports().div_ceil(workers),
+        });
+        let mut service_table = ServiceTable::new(listeners.len());
+        let plans = service_table.replan(plan);
+        let mut proxy = Self {
+            workers: Vec::with_capacity(workers),
+            service_table: Mutex::new(service_table),
+            forwarded: Mutex::default(),
+            max_connections: worker_max_connections * workers,
+        };
+        for (number, (listeners, plan)) in listeners.into_iter().zip(plans).enumerate() {
+            let listeners = proxy.service_table().with_indexes(listeners);
+            let shared = Arc::new(WorkerShared::default());
+            let inbox = Arc::default();
+            let (worker, waker) = Worker::new(
+                Arc::clone(&config),
+                Arc::clone(&shared),
+                Arc::clone(&inbox),
+                plan,
+                listeners,
+            )?;
+            let thread = std::thread::Builder::new()
+                .name(format!("worker {number}"))
+                .spawn(move || worker.run())?;
+            proxy.workers.push(WorkerHandle {
+                shared,
+                inbox,
+                waker: Arc::new(waker),
+                thread: Some(thread),
+            });
+        }
+        Ok(proxy)
+    }
+
+    /// Replaces plan, pools and listeners.
+    ///
+    /// Open connections continue, also those of removed services and backends. New timeouts and
+    /// limits apply to them. Services and backends that stay keep their counters. A closed listener
+    /// first accepts the clients in its queue.
+    pub fn replan(&self, plan: Plan, pools: Pools, listeners: Listeners) {
+        let mut table = self.service_table();
+        let plans = table.replan(plan);
+        let pools = Arc::new(table.pool_table(pools));
+        let closed = table.with_indexes(listeners.closed);
+        let mut opened = listeners.opened.into_iter();
+        for (worker, plan) in self.workers.iter().zip(plans) {
+            let opened = table.with_indexes(opened.next().unwrap_or_default());
+            worker.notify(|inbox| {
+                inbox.pools = Some(Arc::clone(&pools));
+                inbox.plan = Some(plan);
+                // The worker closes listeners before it opens new ones. Sockets of an earlier call
+                // that it has not opened yet are therefore closed here.
+                inbox
+                    .opened
+                    .retain(|(service, socket)| !is_closed(&closed, *service, socket));
+                inbox.opened.extend(opened);
+                inbox.closed.extend_from_slice(&closed);
+            });
+        }
+    }
+
+    /// Sets the backends for new connections and for retries. Open connections stay at their
+    /// backend.
+    pub fn set_pools(&self, pools: Pools) {
+        let pools = Arc::new(self.service_table().pool_table(pools));
+        self.notify_all(|inbox| inbox.pools = Some(Arc::clone(&pools)));
+    }
+
+    /// Accepts the clients in the listeners' queues, then closes all listeners. Open connections
+    /// continue.
+    pub fn close_listeners(&self) {
+        self.notify_all(|inbox| inbox.close_all_listeners = true);
+    }
+
+    /// Leaves all new clients to a new daemon, which has copies of the listeners. Open connections
+    /// continue. UDP sessions pass on the backends' answers, until
+    /// [`close_listeners`](Self::close_listeners) at the latest.
+    pub fn pass_listeners_on(&self) {
+        self.notify_all(|inbox| inbox.pass_listeners_on = true);
+    }
+
+    /// Copies of all listeners, for a new daemon. The channel closes when all workers have
+    /// answered.
+    pub fn copy_listeners(&self) -> mpsc::Receiver<io::Result<Socket>> {
+        let (sender, copies) = mpsc::channel();
+        self.notify_all(|inbox| inbox.copy_listeners_to = Some(sender.clone()));
+        copies
+    }
+
+    /// Cuts the connections of clients that connected to one of `addresses`: those of one service,
+    /// or all.
+    ///
+    /// For addresses that have moved to another node: if packets of these clients no longer arrive
+    /// here, their connections would only wait for a timeout.
+    pub fn abandon_connections(&self, service: Option<ServiceId>, addresses: &[IpAddr]) {
+        let index = service.and_then(|service| self.service_table().index_of(service));
+        if service.is_none() || index.is_some() {
+            self.notify_all(|inbox| inbox.abandoned.push((index, addresses.to_vec())));
+        }
+    }
+
+    /// Cuts all connections of a service.
+    pub fn cut_connections(&self, service: ServiceId) {
+        let index = self.service_table().index_of(service);
+        self.notify_all(|inbox| inbox.cut_services.extend(index));
+    }
+
+    /// Counts the connections of clients that connected to one of `addresses`, and the UDP sessions
+    /// that expect an answer soon.
+    pub fn count_connections(&self, addresses: &[IpAddr]) -> ConnectionCount {
+        let count = |worker: &WorkerHandle| {
+            let count = Arc::default();
+            worker.notify(|inbox| inbox.counts.push((addresses.to_vec(), Arc::clone(&count))));
+            count
+        };
+        ConnectionCount(self.workers.iter().map(count).collect())
+    }
+
+    /// The open TCP connections of one service, or of all. The channel closes when all workers have
+    /// sent theirs.
+    pub fn list_connections(&self, service: Option<ServiceId>) -> mpsc::Receiver<OpenConnection> {
+        let (sender, connections) = mpsc::channel();
+        let index = service.and_then(|service| self.service_table().index_of(service));
+        if service.is_none() || index.is_some() {
+            for worker in &self.workers {
+                let listing = Listing::new(index, sender.clone(), Arc::clone(&worker.waker));
+                worker.notify(|inbox| inbox.listings.push(listing));
+            }
+        }
+        connections
+    }
+
+    /// All counters since the start, summed over the workers.
+    pub fn counters(&self) -> Counters {
+        self.sum_counters(true)
+    }
+
+    /// The counters of the services alone. This takes no time for each backend.
+    pub fn service_counters(&self) -> BTreeMap<ServiceId, ServiceCounters> {
+        self.sum_counters(false).services
+    }
+
+    fn sum_counters(&self, has_backends: bool) -> Counters {
+        let mut sum = Counters {
+            workers: self.workers.len() as u64,
+            connections_limit: self.max_connections as u64,
+            ..Counters::default()
+        };
+        let table = self.service_table();
+        for (worker, counters) in self.workers.iter().zip(&table.counters) {
+            sum.accept_pauses += worker.shared.accept_pauses.get();
+            sum.shortages += worker.shared.shortages.get();
+            sum.cut += worker.shared.cut.get();
+            counters.add_to(&mut sum, table.ids(), has_backends);
+        }
+        sum.proxied = sum.services.values().map(|service| service.active).sum();
+        self.forwarded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .add_to(&mut sum);
+        sum
+    }
+
+    /// The connections and UDP sessions since the start, and whether clients wait at a limit now.
+    /// Cheaper than [`counters`](Self::counters).
+    pub fn load(&self) -> (u64, bool) {
+        let table = self.service_table();
+        let services = table.counters.iter().flat_map(|counters| counters.loads());
+        services.fold((0, false), |(sum, is_any_full), (connections, is_full)| {
+            (sum + connections, is_any_full || is_full)
+        })
+    }
+
+    /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note
+    /// them, which costs two system calls each.
+    pub fn watch_clients(&self, is_on: bool) -> Vec<AcceptedClient> {
+        let take = |worker: &WorkerHandle| {
+            worker.shared.is_watched.store(is_on, Ordering::Relaxed);
+            worker
+                .shared
+                .accepted
+                .try_lock()
+                .map(|mut clients| std::mem::take(&mut *clients))
+                .unwrap_or_default()
+        };
+        self.workers.iter().flat_map(take).collect()
+    }
+
+    /// Sets the numbers of connections that the kernel forwards. They count like those of the
+    /// workers.
+    pub fn set_forwarded(&self, forwarded: Forwarded) {
+        *self
+            .forwarded
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = forwarded;
+    }
+
+    /// How often the event loop of each worker has run. A healthy worker's count grows at least
+    /// once per second.
+    pub fn loop_counts(&self) -> Vec<u64> {
+        self.workers
+            .iter()
+            .map(|worker| worker.shared.loops.get())
+            .collect()
+    }
+
+    /// Closes all listeners, waits up to `timeout` for open connections to end, and cuts the
+    /// others. Returns the final counters.
+    pub fn stop(mut self, timeout: Duration) -> Counters {
+        self.join_workers(now() + timeout);
+        self.counters()
+    }
+
+    fn join_workers(&mut self, cut_at: Time) {
+        self.notify_all(|inbox| inbox.stop_at = inbox.stop_at.or(Some(cut_at)));
+        for thread in self
+            .workers
+            .iter_mut()
+            .filter_map(|worker| worker.thread.take())
+        {
+            if thread.join().is_err() {
+                tracing::error!("a proxy worker panicked");
+            }
+        }
+    }
+
+    fn notify_all(&self, change: impl Fn(&mut WorkerInbox)) {
+        for worker in &self.workers {
+            worker.notify(&change);
+        }
+    }
+
+    fn service_table(&self) -> MutexGuard<'_, ServiceTable> {
+        self.service_table
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.join_workers(now());
+    }
+}
+
+/// A number of connections. Each worker counts its own ones soon.
+#[derive(Debug)]
+pub struct ConnectionCount(Vec<Arc<OnceLock<u64>>>);
+
+impl ConnectionCount {
+    /// The sum, as soon as all workers have counted.
+    pub fn result(&self) -> Option<u64> {
+        self.0.iter().map(|count| count.get().copied()).sum()
+    }
+}
+
+struct WorkerHandle {
+    shared: Arc<WorkerShared>,
+    inbox: Arc<Mutex<WorkerInbox>>,
+    waker: Arc<Waker>,
+    /// `None` after the thread has been joined.
+    thread: Option<JoinHandle<()>>,
+}
+
+impl WorkerHandle {
+    /// Changes the worker's inbox and wakes the worker.
+    fn notify(&self, change: impl FnOnce(&mut WorkerInbox)) {
+        change(&mut self.inbox.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Err(error) = self.waker.wake() {
+            // The worker also reads its inbox once per second.
+            tracing::warn!(%error, "a proxy worker could not be woken");
+        }
+    }
+}
+
+/// Finds the connects since the last look, at no cost for the workers.
+#[derive(Debug)]
+pub struct ConnectWatch {
+    /// Number of connects by service, worker and bucket. New services are appended.
+    seen: Vec<u64>,
+}
+
+impl ConnectWatch {
+    /// Starts to watch `proxy`.
+    pub fn new(proxy: &Proxy) -> Self {
+        let mut watch = Self { seen: Vec::new() };
+        watch.new_connects(proxy);
+        watch
+    }
+
+    /// Durations of new connects to backends: the latest one of each bucket. `proxy` is always the
+    /// same one.
+    pub fn new_connects(&mut self, proxy: &Proxy) -> Vec<(ServiceId, Duration)> {
+        let mut connects = Vec::new();
+        let table = proxy.service_table();
+        for (index, id) in table.ids().enumerate() {
+            for worker in &table.counters {
+                connects.extend(
+                    worker
+                        .service(ServiceIndex::at(index))
+                        .connects()
+                        .map(|(count, latest)| (id, count, latest)),
+                );
+            }
+        }
+        self.seen.resize(connects.len(), 0);
+        let mut new = Vec::new();
+        for (seen, (service, count, latest)) in self.seen.iter_mut().zip(connects) {
+            if *seen != count {
+                *seen = count;
+                new.push((service, latest));
+            }
+        }
+        new
+    }
+}

@@ -1,0 +1,191 @@
+//! The counters of all workers together, as status and metrics read them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use strum::VariantArray;
+
+use super::by_variant::Counts;
+use crate::model::ending::Ending;
+use crate::model::record::Bytes;
+use crate::model::report::{ConnectFailure, Rejection};
+use chinthe_core::{BackendId, ServiceId};
+
+/// All counters since the start of the process, summed over the workers.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Counters {
+    /// Includes removed services, whose last connections may still be open.
+    pub services: BTreeMap<ServiceId, ServiceCounters>,
+    /// The backends of the current plan.
+    pub backends: BTreeMap<BackendId, BackendCounters>,
+    /// Number of workers.
+    pub workers: u64,
+    /// How many connections may be open at once, over all workers.
+    pub connections_limit: u64,
+    /// How many of them are open. Those that the kernel forwards don't count.
+    pub proxied: u64,
+    /// How often a worker stopped accepting clients because a connection limit was reached or file
+    /// descriptors ran out. Clients then wait in the kernel's queue.
+    pub accept_pauses: u64,
+    /// How often a worker stopped accepting clients because file descriptors or memory ran out.
+    pub shortages: u64,
+    /// Connections that the proxy closed because it stopped or because their VIP moved to another
+    /// node.
+    pub cut: u64,
+}
+
+/// Counters of one service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceCounters {
+    /// Connections accepted.
+    pub connections: u64,
+    /// Connections open now.
+    pub active: u64,
+    /// Connections that wait for a usable backend now.
+    pub waiting: u64,
+    /// Workers at which clients wait because a limit of connections is reached.
+    pub full_workers: u64,
+    /// Connections closed before a backend was connected.
+    pub rejected: Counts<Rejection, { Rejection::VARIANTS.len() }>,
+    /// Bytes relayed.
+    #[serde(flatten)]
+    pub bytes: Bytes,
+    /// Connection attempts that followed a failed or overdue one of the same client.
+    pub retries: u64,
+    /// Durations of successful connects, with [`CONNECT_DURATION_BOUNDS`].
+    pub connect_duration: Histogram,
+    /// Time from accept to close of connections that had a backend, with
+    /// [`CONNECTION_DURATION_BOUNDS`].
+    pub connection_duration: Histogram,
+    /// Time from the client's last byte, or else the connect, to the backend's first byte, with
+    /// [`FIRST_BYTE_BOUNDS`].
+    pub first_byte: Histogram,
+}
+
+impl ServiceCounters {
+    /// Clients that this node has closed without a backend. Those that left by themselves don't
+    /// count.
+    pub fn turned_away(&self) -> u64 {
+        self.rejected.iter().sum::<u64>() - self.rejected[Rejection::ClientGone as usize]
+    }
+}
+
+/// Counters of one backend.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackendCounters {
+    /// Connections established.
+    pub connections: u64,
+    /// Connections open now.
+    pub active: u64,
+    /// Failed connects.
+    pub connect_failures: Counts<ConnectFailure, { ConnectFailure::VARIANTS.len() }>,
+    /// Bytes relayed.
+    #[serde(flatten)]
+    pub bytes: Bytes,
+    /// TCP connections that have ended.
+    #[serde(rename = "ends")]
+    pub endings: Counts<Ending, { Ending::VARIANTS.len() }>,
+    /// TCP connections that have sent the backend something, and that either side has ended without a
+    /// byte from it. The number falls if a backend replies after the client has ended its stream.
+    pub unanswered: u64,
+    /// TCP connections on which the backend has sent a first byte.
+    pub replies: u64,
+    /// The sum of the times until these bytes. See [`ServiceCounters::first_byte`].
+    pub reply_microseconds: u64,
+}
+
+impl BackendCounters {
+    /// Connections that the backend has reset.
+    pub fn resets(&self) -> u64 {
+        self.endings[Ending::BackendReset as usize]
+    }
+
+    /// The mean time to the backend's first byte. `None` before its first reply.
+    pub fn mean_reply_time(&self) -> Option<Duration> {
+        self.reply_microseconds
+            .checked_div(self.replies)
+            .map(Duration::from_micros)
+    }
+}
+
+/// Connections that the kernel forwards: for each service and backend, how many began on this node,
+/// and how many are open.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Forwarded(pub BTreeMap<(ServiceId, BackendId), (u64, u64)>);
+
+impl Forwarded {
+    pub(crate) fn add_to(&self, sum: &mut Counters) {
+        for ((service, backend), (begun, open)) in &self.0 {
+            let service = sum.services.entry(*service).or_default();
+            let backend = sum.backends.entry(*backend).or_default();
+            for (connections, active) in [
+                (&mut service.connections, &mut service.active),
+                (&mut backend.connections, &mut backend.active),
+            ] {
+                *connections += begun;
+                *active += open;
+            }
+        }
+    }
+}
+
+/// Durations, counted in buckets.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Histogram {
+    /// Each bucket counts the durations up to its bound that exceed the previous bound. The last
+    /// bucket has no bound.
+    pub buckets: Vec<u64>,
+    /// Sum of all durations.
+    pub sum: Duration,
+}
+
+impl Histogram {
+    /// Number of durations.
+    pub fn count(&self) -> u64 {
+        self.buckets.iter().sum()
+    }
+}
+
+/// Inclusive upper bounds of the buckets of [`ServiceCounters::connect_duration`].
+pub const CONNECT_DURATION_BOUNDS: [Duration; 12] = [
+    Duration::from_micros(250),
+    Duration::from_micros(500),
+    Duration::from_millis(1),
+    Duration::from_micros(2_500),
+    Duration::from_millis(5),
+    Duration::from_millis(10),
+    Duration::from_millis(25),
+    Duration::from_millis(100),
+    Duration::from_millis(250),
+    Duration::from_secs(1),
+    Duration::from_millis(2_500),
+    Duration::from_secs(10),
+];
+
+/// Inclusive upper bounds of the buckets of [`ServiceCounters::connection_duration`].
+pub const CONNECTION_DURATION_BOUNDS: [Duration; 7] = [
+    Duration::from_millis(10),
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+    Duration::from_secs(10),
+    Duration::from_secs(60),
+    Duration::from_secs(600),
+    Duration::from_secs(3600),
+];
+
+/// Inclusive upper bounds of the buckets of [`ServiceCounters::first_byte`].
+pub const FIRST_BYTE_BOUNDS: [Duration; 9] = [
+    Duration::from_millis(1),
+    Duration::from_millis(5),
+    Duration::from_millis(25),
+    Duration::from_millis(100),
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+    Duration::from_secs(1),
+    Duration::from_millis(2_500),
+    Duration::from_secs(10),
+];

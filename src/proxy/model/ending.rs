@@ -1,0 +1,121 @@
+//! How a connection to a backend ends, from the client's point of view.
+
+use std::time::Duration;
+
+use strum::{IntoStaticStr, VariantArray};
+
+use super::record::{Bytes, CloseReason};
+
+/// A client that closes after this time without a reply has given up. One that expects no reply
+/// closes at once.
+const NO_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How a connection that had a backend has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Ending {
+    /// Both sides have ended their streams.
+    Normal,
+    /// The client has reset it.
+    ClientReset,
+    /// The backend has reset it.
+    BackendReset,
+    /// A timeout has ended it after the backend had replied, or before the client had sent
+    /// anything.
+    IdleTimeout,
+    /// A timeout has ended it while the client waited for the backend's first byte.
+    ReplyTimeout,
+    /// The backend has closed it without a single byte: before the client did, or after the client
+    /// had waited in vain.
+    NoReply,
+    /// This node has closed it, for example because the backend went down or the VIP has moved.
+    Cut,
+}
+
+/// Whether a backend has sent a byte on a connection. Unlike an [`Ending`], this depends neither on
+/// the time nor on which side has closed first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reply {
+    /// No side has sent a byte.
+    NotAsked,
+    /// Only the client has sent bytes.
+    Awaited,
+    /// The client has ended its stream, too. It has probably given up, and a backend that hangs would
+    /// keep the connection open until a timeout. So the connection already counts as unanswered.
+    Missed,
+    /// The backend has sent bytes.
+    Received,
+}
+
+impl Reply {
+    /// The state after these bytes were relayed.
+    pub(crate) fn after(self, bytes: Bytes, has_client_ended: bool) -> Self {
+        match self {
+            _ if bytes.sent > 0 => Self::Received,
+            Self::NotAsked if bytes.received == 0 => self,
+            Self::NotAsked | Self::Awaited if has_client_ended => Self::Missed,
+            Self::NotAsked | Self::Awaited => Self::Awaited,
+            Self::Missed | Self::Received => self,
+        }
+    }
+}
+
+/// How far client and backend have come. This decides what the end of their connection means.
+///
+/// ```text
+///   Silent ──▶ Requested ──▶ Replied        A backend may also reply to a silent client.
+///     └────────────┴────────────┴──▶ Ends   after the client timeout, or if the backend closes without a reply
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Exchange {
+    /// No side has sent a byte.
+    Silent,
+    /// Only the client has sent bytes.
+    Requested,
+    /// The backend has sent bytes.
+    Replied,
+    /// One direction is still open, but the ending is known.
+    Ends(Ending),
+}
+
+impl Exchange {
+    pub(crate) fn awaits_reply(self) -> bool {
+        matches!(self, Self::Silent | Self::Requested)
+    }
+
+    /// The ending of a connection that is closed in this state and at this age.
+    pub(crate) fn ending(self, end: CloseReason, age: Duration) -> Ending {
+        match (self, end) {
+            (Self::Ends(ending), _) => ending,
+            (Self::Requested, CloseReason::Closed) if age >= NO_REPLY_TIMEOUT => Ending::NoReply,
+            (_, CloseReason::Closed) => Ending::Normal,
+            (_, CloseReason::ClientReset) => Ending::ClientReset,
+            (_, CloseReason::BackendReset) => Ending::BackendReset,
+            // With protocols such as SMTP the backend begins, so a silent client waits, too.
+            (Self::Requested, CloseReason::ClientTimeout)
+            | (Self::Silent | Self::Requested, CloseReason::ServerTimeout) => Ending::ReplyTimeout,
+            (_, CloseReason::ClientTimeout | CloseReason::ServerTimeout) => Ending::IdleTimeout,
+            (
+                _,
+                CloseReason::BackendDown
+                | CloseReason::BackendReturned
+                | CloseReason::Evicted
+                | CloseReason::Cut
+                | CloseReason::Rejected(_),
+            ) => Ending::Cut,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_sends_and_closes_at_once_expects_no_reply() {
+        assert_eq!(
+            Exchange::Requested.ending(CloseReason::Closed, NO_REPLY_TIMEOUT / 2),
+            Ending::Normal
+        );
+    }
+}

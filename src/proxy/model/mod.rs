@@ -1,0 +1,8 @@
+//! The data that all parts of the proxy share.
+
+pub(crate) mod clock;
+pub(crate) mod ending;
+pub(crate) mod plan;
+pub(crate) mod record;
+pub(crate) mod report;
+pub(crate) mod source;

@@ -1,0 +1,87 @@
+//! The services that the proxy serves, with their options.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::source::SourceLimits;
+use chinthe_config::{ConnectionLog, IpNet, Service, Timeouts};
+use chinthe_core::{BackendId, ServiceId};
+
+/// The services to proxy.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Plan {
+    /// In any order.
+    pub services: Vec<ServicePlan>,
+}
+
+/// One service of a [`Plan`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServicePlan {
+    /// The service's id.
+    pub id: ServiceId,
+    /// How many connections of the service may be open at once, over all workers. `None` means no
+    /// limit.
+    pub max_connections: Option<usize>,
+    /// How many connections a client's address may have.
+    pub source_limits: SourceLimits,
+    /// Clients from other networks are refused; empty for none.
+    pub allow: Arc<[IpNet]>,
+    /// Clients from these networks are refused, also if `allow` has them.
+    pub deny: Arc<[IpNet]>,
+    /// Clients from these networks must send a PROXY header.
+    pub accept_proxy: Arc<[IpNet]>,
+    /// Whether backends get each client at the port that it has used.
+    pub keep_port: bool,
+    /// Time without data until TCP looks for the other side. `None` if the timeouts end all
+    /// connections before that.
+    pub keepalive: Option<Duration>,
+    /// Set if its finished connections are logged, for the names in the log.
+    pub logged: Option<Arc<Service>>,
+    /// Timeouts of the service's connections.
+    pub timeouts: Timeouts,
+    /// Ids of the service's backends.
+    pub backends: Vec<BackendId>,
+}
+
+impl Plan {
+    /// The plan for the `services` of a configuration.
+    pub fn new(services: &[Service]) -> Self {
+        let plan = |service: &Service| ServicePlan {
+            id: service.id,
+            max_connections: service.max_connections,
+            source_limits: SourceLimits {
+                open: service.max_connections_per_source,
+                rate: service.max_rate_per_source,
+            },
+            allow: service.allow.clone().into(),
+            deny: service.deny.clone().into(),
+            accept_proxy: service.accept_proxy.clone().into(),
+            keep_port: service.keep_port,
+            keepalive: Some(service.keepalive)
+                .filter(|time| *time < service.timeout.client.max(service.timeout.server)),
+            logged: (service.log != ConnectionLog::None).then(|| Arc::new(service.clone())),
+            timeouts: service.timeout,
+            backends: service.backends.iter().map(|b| b.id).collect(),
+        };
+        Self {
+            services: services.iter().map(plan).collect(),
+        }
+    }
+}
+
+/// Position of a service in the table and in everything that a worker keeps per service. It never
+/// changes.
+///
+/// 32 bits keep connections small.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ServiceIndex(u32);
+
+impl ServiceIndex {
+    pub(crate) const fn at(position: usize) -> Self {
+        Self(position as u32)
+    }
+
+    pub(crate) const fn position(self) -> usize {
+        self.0 as usize
+    }
+}

@@ -1,0 +1,138 @@
+//! What the connection log and the list of open connections have for one connection.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::report::Rejection;
+use chinthe_config::Service;
+use chinthe_core::{BackendId, ServiceId};
+
+/// A finished connection of a service with a connection log.
+#[derive(Debug)]
+pub struct ConnectionRecord {
+    /// The service, as it was configured when the client was accepted.
+    pub service: Arc<Service>,
+    /// `None` if the client had reset the connection by then.
+    pub client: Option<SocketAddr>,
+    /// `None` if no backend was connected.
+    pub served: Option<Served>,
+    /// Further attempts to connect to a backend after the first one.
+    pub retries: u32,
+    /// What was relayed.
+    pub bytes: Bytes,
+    /// From the accepted client to the end.
+    pub duration: Duration,
+    /// Why the connection has ended.
+    pub end: CloseReason,
+    /// Open connections to the backend at the end, this one included.
+    pub backend_connections: usize,
+    /// Open connections of the service on this node.
+    pub service_connections: usize,
+    /// Open connections of all services on this node.
+    pub node_connections: usize,
+}
+
+impl ConnectionRecord {
+    pub(crate) fn new(service: Arc<Service>, client: Option<SocketAddr>) -> Self {
+        Self {
+            service,
+            client,
+            served: None,
+            retries: 0,
+            bytes: Bytes::default(),
+            duration: Duration::ZERO,
+            end: CloseReason::Closed,
+            backend_connections: 0,
+            service_connections: 0,
+            node_connections: 0,
+        }
+    }
+}
+
+/// The backend of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Served {
+    /// The backend's id.
+    pub backend: BackendId,
+    /// The backend's address.
+    pub address: SocketAddr,
+    /// From the accepted client to the start of the successful attempt to connect.
+    pub waited: Duration,
+    /// How long this attempt took.
+    pub connected_after: Duration,
+}
+
+/// Why a connection ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CloseReason {
+    /// Both sides have ended their streams.
+    Closed,
+    /// The client has reset it.
+    ClientReset,
+    /// The backend has reset it.
+    BackendReset,
+    /// Nothing was sent for the client timeout.
+    ClientTimeout,
+    /// Nothing was sent for the server timeout.
+    ServerTimeout,
+    /// The backend went down, and the service closes connections then.
+    BackendDown,
+    /// The backend is a backup that another one has replaced, and the service closes connections
+    /// then.
+    BackendReturned,
+    /// A limit was reached, and a new UDP client has replaced this session, which had been idle
+    /// longest.
+    Evicted,
+    /// This node has cut it: the proxy stops, the VIP has moved away, or no memory was left.
+    Cut,
+    /// No backend was connected.
+    Rejected(Rejection),
+}
+
+impl CloseReason {
+    /// The word in the log.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Closed => "closed",
+            Self::ClientReset => "client_reset",
+            Self::BackendReset => "backend_reset",
+            Self::ClientTimeout => "client_timeout",
+            Self::ServerTimeout => "server_timeout",
+            Self::BackendDown => "backend_down",
+            Self::BackendReturned => "backend_returned",
+            Self::Evicted => "evicted",
+            Self::Cut => "cut",
+            Self::Rejected(reason) => reason.as_str(),
+        }
+    }
+}
+
+/// Bytes relayed, by direction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Bytes {
+    /// From clients to backends.
+    #[serde(rename = "bytes_in")]
+    pub received: u64,
+    /// From backends to clients.
+    #[serde(rename = "bytes_out")]
+    pub sent: u64,
+}
+
+/// An open TCP connection of a client.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenConnection {
+    /// The service that has accepted it.
+    pub service: ServiceId,
+    /// The client's address, from the PROXY header if there was one.
+    pub client: SocketAddr,
+    /// The backend and its address; `None` while the client waits for one.
+    pub backend: Option<(BackendId, SocketAddr)>,
+    /// The time since the client was accepted.
+    pub age: Duration,
+    /// What the kernel has counted on the client's side. It counts an end of stream as one byte.
+    pub bytes: Bytes,
+}

@@ -1,0 +1,8 @@
+//! Non-blocking sockets, and the transfer of bytes between them.
+
+pub(crate) mod connect;
+pub(crate) mod datagram;
+pub(crate) mod flow;
+pub(crate) mod listener;
+pub(crate) mod side;
+pub(crate) mod token;

@@ -1,0 +1,535 @@
+//! One side of a proxied connection (a registered non-blocking socket), and the pipes for
+//! `splice(2)`.
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+
+use mio::event::Event;
+use mio::unix::SourceFd;
+use mio::{Interest, Registry, Token};
+use rustix::net::{RecvFlags, SendFlags};
+use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
+use socket2::{SockRef, TcpKeepalive};
+
+use crate::model::record::Bytes;
+
+/// A connection has failed after this many keepalive probes without an answer.
+const KEEPALIVES: u32 = 3;
+/// The kernel's limit for `TCP_KEEPIDLE`.
+const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
+
+/// A socket and its readiness.
+///
+/// Edge-triggered epoll reports a change once. The flags store it until a system call shows that it
+/// no longer holds. Closing the socket also removes it from epoll. Events that are still in the
+/// current batch are recognized by their tag.
+#[derive(Debug)]
+pub(crate) struct Side {
+    socket: TcpStream,
+    /// Part of the token. No other socket of this worker has it.
+    pub(crate) tag: u32,
+    /// A read may return data, the end of the stream or an error.
+    pub(crate) readable: bool,
+    /// A write may succeed.
+    pub(crate) writable: bool,
+    /// Whether epoll reports that the socket becomes writable.
+    watches_writable: bool,
+    /// The peer has sent its end of stream. Data before it may still be unread.
+    read_closed: bool,
+    /// The socket has an error, which a read returns after the remaining data.
+    pub(crate) has_error: bool,
+    /// Urgent data has arrived. A read stops at its mark, so a short read does not mean that the
+    /// socket is empty.
+    pub(crate) has_urgent_data: bool,
+    /// A read or write failed: the connection is gone.
+    pub(crate) is_reset: bool,
+    nagle: Nagle,
+}
+
+/// The state of Nagle's algorithm. It would only delay the proxy's pieces, but it never delays the
+/// first one. So a connection with one request saves the system call that switches it off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Nagle {
+    BeforeFirstWrite,
+    AfterFirstWrite,
+    Off,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Read {
+    /// `last` means that the end of the stream follows immediately.
+    Bytes {
+        count: usize,
+        last: bool,
+    },
+    CloseReason,
+    /// No data yet.
+    WouldBlock,
+    /// The connection has failed.
+    Reset,
+}
+
+impl Side {
+    /// Registers a connected socket.
+    ///
+    /// The socket is writable, so epoll watches for that only after the send buffer was full: every
+    /// acknowledgement could otherwise wake the worker. See
+    /// [`watch_writable`](Self::watch_writable).
+    pub(crate) fn connected(
+        socket: TcpStream,
+        registry: &Registry,
+        token: Token,
+        tag: u32,
+    ) -> io::Result<Self> {
+        registry.register(&mut SourceFd(&socket.as_raw_fd()), token, READABLE)?;
+        // The socket has inherited `TCP_NODELAY` from its listener.
+        Ok(Self {
+            writable: true,
+            watches_writable: false,
+            nagle: Nagle::Off,
+            ..Self::new(socket, tag)
+        })
+    }
+
+    /// Registers a connecting socket. It becomes writable when the connect succeeds or fails.
+    pub(crate) fn connecting(
+        socket: TcpStream,
+        registry: &Registry,
+        token: Token,
+        tag: u32,
+    ) -> io::Result<Self> {
+        registry.register(
+            &mut SourceFd(&socket.as_raw_fd()),
+            token,
+            READABLE | Interest::WRITABLE,
+        )?;
+        Ok(Self::new(socket, tag))
+    }
+
+    fn new(socket: TcpStream, tag: u32) -> Self {
+        Self {
+            socket,
+            tag,
+            readable: false,
+            writable: false,
+            watches_writable: true,
+            read_closed: false,
+            has_error: false,
+            has_urgent_data: false,
+            is_reset: false,
+            nagle: Nagle::BeforeFirstWrite,
+        }
+    }
+
+    fn switch_nagle_off(&mut self) {
+        if std::mem::replace(&mut self.nagle, Nagle::Off) != Nagle::Off {
+            // Fails only if the connection has failed already.
+            let _ = self.socket.set_nodelay(true);
+        }
+    }
+
+    /// If the send buffer is full, makes epoll report when the socket is writable again.
+    pub(crate) fn watch_writable(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
+        if !self.writable && !self.watches_writable {
+            let interest = READABLE | Interest::WRITABLE;
+            registry.reregister(&mut SourceFd(&self.socket.as_raw_fd()), token, interest)?;
+            self.watches_writable = true;
+        }
+        Ok(())
+    }
+
+    /// The bytes that have arrived from the peer, and those that it has acknowledged. The kernel
+    /// counts them anyway, so a connection needs no memory for them.
+    #[allow(unsafe_code)]
+    pub(crate) fn transferred(&self) -> Bytes {
+        // The beginning of `struct tcp_info` in linux/tcp.h. It ends with `tcpi_bytes_acked` and
+        // `tcpi_bytes_received`.
+        let mut info = [0_u64; 17];
+        let mut length = size_of_val(&info) as libc::socklen_t;
+        let socket = self.socket.as_raw_fd();
+        let buffer = info.as_mut_ptr().cast();
+        // SAFETY: the kernel writes at most `length` bytes to `info`. After an error the numbers
+        // are 0.
+        unsafe {
+            libc::getsockopt(
+                socket,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                buffer,
+                &raw mut length,
+            )
+        };
+        let [.., sent, received] = info;
+        Bytes { received, sent }
+    }
+
+    /// After `time` without data, TCP asks the peer whether it is still there. After twice this
+    /// time without an answer the connection has failed.
+    pub(crate) fn send_keepalives(&self, time: Duration) {
+        let time = time.min(MAX_KEEPALIVE);
+        let interval = (time / KEEPALIVES).max(Duration::from_secs(1));
+        let keepalive = TcpKeepalive::new()
+            .with_time(time)
+            .with_interval(interval)
+            .with_retries(KEEPALIVES);
+        // Fails only if the connection has failed already.
+        let _ = SockRef::from(&self.socket).set_tcp_keepalive(&keepalive);
+    }
+
+    /// Updates the readiness.
+    pub(crate) fn record_event(&mut self, event: &Event) {
+        self.readable |= event.is_readable();
+        self.writable |= event.is_writable() || event.is_write_closed();
+        self.has_urgent_data |= event.is_priority();
+        if event.is_read_closed() {
+            self.read_closed = true;
+            self.readable = true;
+        }
+        if event.is_error() {
+            self.has_error = true;
+            self.readable = true;
+            self.writable = true;
+        }
+    }
+
+    /// Whether the peer has sent its end of stream.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.read_closed
+    }
+
+    /// Whether the peer is gone, as far as its socket shows: the connection has failed, or ended
+    /// without unread data. A peer that has sent its whole request may still wait for the answer.
+    pub(crate) fn has_left(&self) -> bool {
+        let is_empty = || {
+            matches!(
+                rustix::net::recv(&self.socket, &mut [0; 1][..], RecvFlags::PEEK),
+                Ok((_, 0))
+            )
+        };
+        self.has_error || self.read_closed && is_empty()
+    }
+
+    /// Reads once. A short read has emptied the socket, so no further call is needed to find that
+    /// out.
+    pub(crate) fn read(&mut self, buffer: &mut [u8]) -> Read {
+        let capacity = buffer.len();
+        match retry(|| Ok(rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty())?.1)) {
+            Ok(0) => Read::CloseReason,
+            Ok(count) => {
+                let is_empty = count < capacity && !self.has_urgent_data;
+                // With an error pending, only another read can tell whether an end of stream or a
+                // reset follows.
+                let last = is_empty && self.read_closed && !self.has_error;
+                self.readable = !is_empty || self.read_closed || self.has_error;
+                Read::Bytes { count, last }
+            }
+            Err(error) => self.read_error(&error),
+        }
+    }
+
+    /// Moves up to `max` bytes into an empty pipe. Unlike a read, a short splice may leave data in
+    /// the socket.
+    pub(crate) fn splice_into(&mut self, pipe: &Pipe, max: usize) -> Read {
+        match retry(|| {
+            Ok(splice(
+                &self.socket,
+                None,
+                &pipe.write_end,
+                None,
+                max,
+                SPLICE,
+            )?)
+        }) {
+            Ok(0) => Read::CloseReason,
+            Ok(count) => Read::Bytes { count, last: false },
+            Err(error) => self.read_error(&error),
+        }
+    }
+
+    fn read_error(&mut self, error: &io::Error) -> Read {
+        if error.kind() == io::ErrorKind::WouldBlock {
+            self.readable = false;
+            Read::WouldBlock
+        } else {
+            self.is_reset = true;
+            Read::Reset
+        }
+    }
+
+    /// Moves the `count` bytes in `pipe` to the socket. Returns how many it accepted.
+    pub(crate) fn splice_from(&mut self, pipe: &Pipe, count: usize) -> usize {
+        self.switch_nagle_off();
+        let mut written = 0;
+        while written < count {
+            match retry(|| {
+                Ok(splice(
+                    &pipe.read_end,
+                    None,
+                    &self.socket,
+                    None,
+                    count - written,
+                    SPLICE,
+                )?)
+            }) {
+                Ok(0) => break,
+                Ok(more) => written += more,
+                Err(error) => {
+                    self.write_error(&error);
+                    break;
+                }
+            }
+        }
+        written
+    }
+
+    /// Writes once. Returns how many bytes the socket accepted; fewer than all means that its
+    /// buffer is full.
+    ///
+    /// With `more`, the kernel delays a small segment to send it together with what follows.
+    pub(crate) fn write(&mut self, bytes: &[u8], more: bool) -> usize {
+        match self.nagle {
+            Nagle::BeforeFirstWrite => self.nagle = Nagle::AfterFirstWrite,
+            Nagle::AfterFirstWrite | Nagle::Off => self.switch_nagle_off(),
+        }
+        let flags = if more {
+            SendFlags::NOSIGNAL | SendFlags::MORE
+        } else {
+            SendFlags::NOSIGNAL
+        };
+        match retry(|| Ok(rustix::net::send(&self.socket, bytes, flags)?)) {
+            Ok(count) => {
+                self.writable = count == bytes.len();
+                count
+            }
+            Err(error) => {
+                self.write_error(&error);
+                0
+            }
+        }
+    }
+
+    fn write_error(&mut self, error: &io::Error) {
+        if error.kind() == io::ErrorKind::WouldBlock {
+            self.writable = false;
+        } else {
+            self.is_reset = true;
+            // Data that the peer sent before the reset may be unread.
+            self.readable = true;
+        }
+    }
+
+    /// Sends an end of stream.
+    pub(crate) fn shut_down_write(&mut self) {
+        // Fails only if the connection is gone. The next read then returns the error.
+        let _ = self.socket.shutdown(Shutdown::Write);
+    }
+
+    /// Closes the socket so that the peer sees an end of stream and no reset.
+    ///
+    /// Closing a socket with unread data sends a reset. The end of stream is therefore sent first,
+    /// and unread data is discarded up to a limit.
+    pub(crate) fn close_gracefully(self) {
+        let _ = self.socket.shutdown(Shutdown::Write);
+        self.discard_unread_data();
+    }
+
+    fn discard_unread_data(&self) {
+        let mut discarded = [MaybeUninit::<u8>::uninit(); 4096];
+        for _ in 0..MAX_DISCARDING_READS {
+            match rustix::net::recv(&self.socket, &mut discarded[..], RecvFlags::empty()) {
+                Ok((_, count)) if count > 0 => {}
+                Ok(_) | Err(_) => break,
+            }
+        }
+    }
+
+    /// Closes the socket with a reset if the peer has acknowledged everything, and gracefully
+    /// otherwise. A reset would destroy the data in the send buffer.
+    pub(crate) fn close_with_reset(self) {
+        match unacknowledged_bytes(&self.socket) {
+            Ok(0) => self.reset(),
+            Ok(_) | Err(_) => self.close_gracefully(),
+        }
+    }
+
+    /// Closes a backend's side, whose local port must be free for the next connection: after an end
+    /// of stream, the kernel sends the reset as soon as the backend has acknowledged everything.
+    pub(crate) fn close_and_free_port(self) {
+        match unacknowledged_bytes(&self.socket) {
+            Ok(0) => self.reset(),
+            Ok(_) | Err(_) => {
+                reset_after_end_of_stream(&self.socket);
+                // Only closing the socket sends the end of stream. If it were sent earlier, the
+                // backend could answer with its own before the socket is closed, which leads to
+                // TIME_WAIT.
+                self.discard_unread_data();
+            }
+        }
+    }
+
+    /// Closes the socket with a reset.
+    pub(crate) fn reset(self) {
+        reset(self.socket);
+    }
+
+    pub(crate) fn socket(&self) -> &TcpStream {
+        &self.socket
+    }
+}
+
+/// Repeats a system call that a signal has interrupted.
+fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
+/// Closes `socket` with a reset. Data that the peer has not acknowledged is lost.
+pub(crate) fn reset(socket: TcpStream) {
+    // Cannot fail on an open socket.
+    let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+    drop(socket);
+}
+
+/// Skips the states `FIN_WAIT2` and `TIME_WAIT` after `socket` is closed.
+#[allow(unsafe_code)]
+fn reset_after_end_of_stream(socket: &TcpStream) {
+    let seconds: libc::c_int = -1;
+    let size = size_of_val(&seconds) as libc::socklen_t;
+    // SAFETY: `TCP_LINGER2` reads one `int` through the pointer, which is valid for it. The
+    // descriptor stays open while `socket` is borrowed. A failure only means that the port is in
+    // use for longer.
+    unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_LINGER2,
+            (&raw const seconds).cast(),
+            size,
+        );
+    }
+}
+
+#[allow(unsafe_code)]
+fn unacknowledged_bytes(socket: &TcpStream) -> io::Result<libc::c_int> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: `TIOCOUTQ` (on a socket: `SIOCOUTQ`) writes one `int` through the pointer, which is
+    // valid for it. The descriptor stays open while `socket` is borrowed.
+    let status = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if status == 0 {
+        Ok(bytes)
+    } else {
+        Err(io::Error::last_os_error())
+    }
+}
+
+const READABLE: Interest = Interest::READABLE.add(Interest::PRIORITY);
+
+const SPLICE: SpliceFlags = SpliceFlags::NONBLOCK.union(SpliceFlags::MOVE);
+
+/// Enough for a request, but not for an upload.
+const MAX_DISCARDING_READS: usize = 16;
+
+/// One worker's pipes. Data moves through them from socket to socket without being copied.
+#[derive(Debug)]
+pub(crate) struct Pipes {
+    /// Empty pipes. The others belong to flows whose target has not accepted all data.
+    idle: Vec<Pipe>,
+    /// Each pipe holds a clone, so the reference count is the number of pipes plus one.
+    existing: Arc<()>,
+    max: usize,
+}
+
+#[derive(Debug)]
+pub(crate) struct Pipe {
+    read_end: OwnedFd,
+    write_end: OwnedFd,
+    _existing: Arc<()>,
+}
+
+impl Pipes {
+    /// Each of the `max` pipes uses two file descriptors and up to [`PIPE_SIZE`] bytes.
+    pub(crate) fn new(max: usize) -> Self {
+        Self {
+            idle: Vec::new(),
+            existing: Arc::new(()),
+            max,
+        }
+    }
+
+    /// An empty pipe. `None` if all are in use or the host is out of resources.
+    pub(crate) fn take(&mut self) -> Option<Pipe> {
+        if let Some(pipe) = self.idle.pop() {
+            return Some(pipe);
+        }
+        if Arc::strong_count(&self.existing) > self.max {
+            return None;
+        }
+        let (read_end, write_end) = pipe_with(PipeFlags::NONBLOCK | PipeFlags::CLOEXEC).ok()?;
+        // The kernel refuses this to unprivileged users with many pipes. The pipe then keeps its
+        // default size.
+        let _ = fcntl_setpipe_size(&write_end, PIPE_SIZE);
+        Some(Pipe {
+            read_end,
+            write_end,
+            _existing: Arc::clone(&self.existing),
+        })
+    }
+
+    /// Returns an empty pipe. A pipe with data in it must be dropped instead.
+    pub(crate) fn give_back(&mut self, pipe: Pipe) {
+        self.idle.push(pipe);
+    }
+}
+
+/// Size of a pipe in bytes: the default limit for unprivileged users (`fs.pipe-max-size`).
+pub(crate) const PIPE_SIZE: usize = 1024 * 1024;
+
+/// Pipes per worker. Without a free pipe, data is copied.
+pub(crate) const MAX_PIPES: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pipes_are_reused_and_their_number_is_limited() {
+        let mut pipes = Pipes::new(2);
+        let first = pipes.take().unwrap();
+        let second = pipes.take().unwrap();
+        assert!(pipes.take().is_none());
+        drop(first);
+        let third = pipes.take().unwrap();
+        assert!(pipes.take().is_none());
+        pipes.give_back(second);
+        assert!(pipes.take().is_some());
+        drop(third);
+    }
+
+    #[test]
+    fn a_limit_of_zero_pipes_allows_none() {
+        assert!(Pipes::new(0).take().is_none());
+    }
+
+    #[test]
+    fn only_the_first_write_to_a_backend_has_nagles_algorithm() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut side = Side::new(
+            TcpStream::connect(listener.local_addr().unwrap()).unwrap(),
+            1,
+        );
+        for is_off in [false, true, true] {
+            assert_eq!(
+                (side.write(b"a", false), side.socket.nodelay().unwrap()),
+                (1, is_off)
+            );
+        }
+    }
+}

@@ -1,0 +1,839 @@
+//! One proxied connection, from the accepted client to the last byte.
+
+use std::io::{ErrorKind, Read};
+use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mio::event::Event;
+
+use super::attempt::ConnectAttempt;
+use super::relay::{Outcome, Relay};
+use crate::balance::selection::BackendSelection;
+use crate::context::WorkerContext;
+use crate::limits::sources::SourcePermit;
+use crate::model::ending::{Ending, Exchange, Reply};
+use crate::model::plan::ServiceIndex;
+use crate::model::record::{CloseReason, ConnectionRecord, OpenConnection, Served};
+use crate::model::report::{ConnectFailure, ProxyReport, Rejection};
+use crate::model::source::Source;
+use crate::socket::connect::{Connected, StartError};
+use crate::socket::side::Side;
+use crate::socket::token::EventSource;
+use crate::socket::{connect, side};
+use chinthe_core::{PoolTarget, Time};
+use chinthe_wire::proxy_header::{self, Header};
+
+/// A client's connection and, once there is one, the connection to its backend.
+///
+/// ```text
+///   Accepted (until the PROXY header has arrived, if the client must send one)
+///     │
+///     │ ┌──┐ failed or overdue: next backend
+///     ▼ │  ▼       the backend accepts
+///   Connecting ─────────────────────────▶ Relaying ──▶ closed
+///     │    ▲                                             ▲
+///     │    │ new pools, a free permit, or a pause        │
+///     ▼    │                                             │
+///    Waiting ────────────────────────────────────────────┘
+///               a timeout, or the client closes
+/// ```
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) service: ServiceIndex,
+    client: Side,
+    stage: Stage,
+    accepted_at: Time,
+    /// Only with limits per source or a PROXY header. Boxed to keep connections small.
+    origin: Option<Box<Origin>>,
+    /// Only with a connection log.
+    record: Option<Box<ConnectionRecord>>,
+    /// Whether the connection is in the worker's queue of connections that can continue
+    /// immediately.
+    pub(crate) is_queued: bool,
+    /// Whether TCP keepalive is switched on for both sides.
+    has_keepalive: bool,
+    exchange: Exchange,
+    reply: Reply,
+}
+
+#[derive(Debug)]
+enum Stage {
+    Accepted,
+    /// Boxed to keep long-lived connections small.
+    Connecting(Box<Connecting>),
+    /// No backend is left to try.
+    Waiting {
+        until: Time,
+        awaited: Awaited,
+    },
+    Relaying(Relay),
+}
+
+/// What a client without a backend waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// A backend that becomes usable.
+    Backend,
+    /// A free permit at a backend that has reached its limit, or the first check of the client's
+    /// own backend.
+    Permit,
+    /// The next attempts, because all backends have failed.
+    Retry,
+}
+
+/// The time until backends that have all failed get the next attempts of the same client.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+struct Connecting {
+    selection: BackendSelection,
+    /// `None` only while the next attempt is being started.
+    attempt: Option<ConnectAttempt>,
+    /// [`WorkerContext::pools_version`] at the first attempt.
+    pools_version: u64,
+}
+
+const CLIENT_GONE: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ClientGone));
+
+/// A proxy sends its header at once. This time allows for retransmissions.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Keepalive costs eight system calls, so only connections of this age get it. No `keepalive` is
+/// shorter, and the kernel counts its time from the last packet.
+const KEEPALIVE_AGE: Duration = Duration::from_secs(1);
+
+const NO_HEADER: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ProxyHeader));
+
+/// Where a connection comes from.
+#[derive(Debug, Default)]
+struct Origin {
+    /// Only with limits per source.
+    permit: Option<SourcePermit>,
+    /// The addresses of client and target in the PROXY header.
+    announced: Option<(SocketAddr, SocketAddr)>,
+}
+
+impl Connection {
+    /// Starts to connect an accepted client to a backend. Returns `None` if the client is refused
+    /// or gone.
+    pub(crate) fn accept(
+        client: TcpStream,
+        has_waited: bool,
+        service: ServiceIndex,
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Option<Self> {
+        context.counters(service).connections.add(1);
+        if context.shared.is_watched.load(Ordering::Relaxed) {
+            context.note_client(service, &client);
+        }
+        let mut origin = None;
+        let mut needs_header = false;
+        // A client that has waited in the queue may be gone. `peer_addr` shows that before a
+        // backend gets a connection for it.
+        if has_waited || context.has_rules_for_addresses(service) {
+            let permit = client
+                .peer_addr()
+                .map_err(|_| Rejection::ClientGone)
+                .and_then(|address| {
+                    needs_header = context.needs_header(service, address.ip());
+                    if needs_header {
+                        Ok(None)
+                    } else {
+                        context.take_permit(service, address.ip())
+                    }
+                });
+            match permit {
+                Ok(None) => {}
+                Ok(permit) => {
+                    origin = Some(Box::new(Origin {
+                        permit,
+                        announced: None,
+                    }));
+                }
+                Err(rejection) => {
+                    context.counters(service).count_rejection(rejection);
+                    context.remove_connection(service);
+                    side::reset(client);
+                    return None;
+                }
+            }
+        }
+        let tag = context.next_tag();
+        let token = EventSource::Connection { slot, tag }.token();
+        let Ok(client) = Side::connected(client, &context.registry, token, tag) else {
+            // Out of memory, or above epoll's limit of watched files.
+            context.out_of_resources = true;
+            context
+                .counters(service)
+                .count_rejection(Rejection::Resources);
+            context.remove_connection(service);
+            return None;
+        };
+        context.counters(service).active.add(1);
+        let stage = Stage::Accepted;
+        let accepted_at = context.now;
+        let mut connection = Self {
+            service,
+            client,
+            stage,
+            accepted_at,
+            origin,
+            record: None,
+            is_queued: false,
+            has_keepalive: false,
+            exchange: Exchange::Silent,
+            reply: Reply::NotAsked,
+        };
+        if !needs_header && let Outcome::Close(end) = connection.admit(slot, context) {
+            connection.close(end, context);
+            return None;
+        }
+        Some(connection)
+    }
+
+    fn admit(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        self.begin_selection(context);
+        self.record = context.begin_record(self.service, || self.client_address());
+        // A new client must not overtake those that wait for the free permit.
+        if context.has_queue(self.service) {
+            self.wait_for_backend(slot, context)
+        } else {
+            self.connect(slot, context)
+        }
+    }
+
+    /// The header stays in the socket until it is complete, so a slow sender needs no buffer.
+    #[inline(never)]
+    fn read_header(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let mut bytes = [0; proxy_header::LONGEST];
+        let count = match self.client.socket().peek(&mut bytes) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => return Outcome::Wait,
+            Ok(0) | Err(_) => return CLIENT_GONE,
+            Ok(count) => count,
+        };
+        let (length, announced) = match proxy_header::read(&bytes[..count]) {
+            Header::Complete { length, addresses } => (length, addresses),
+            Header::Incomplete if !self.client.has_ended() => return Outcome::Wait,
+            Header::Incomplete | Header::Malformed => return NO_HEADER,
+        };
+        if self
+            .client
+            .socket()
+            .read_exact(&mut bytes[..length])
+            .is_err()
+        {
+            return CLIENT_GONE;
+        }
+        self.origin.get_or_insert_default().announced = announced;
+        let Some(client) = self.client_address() else {
+            return CLIENT_GONE;
+        };
+        match context.take_permit(self.service, client.ip()) {
+            Ok(permit) => self.origin.get_or_insert_default().permit = permit,
+            Err(rejection) => return Outcome::Close(CloseReason::Rejected(rejection)),
+        }
+        // The wait for the header does not count towards the timeouts for a backend.
+        self.accepted_at = context.now;
+        self.admit(slot, context)
+    }
+
+    fn header_deadline(&self, context: &WorkerContext) -> Time {
+        self.accepted_at + context.timeouts(self.service).client.min(HEADER_TIMEOUT)
+    }
+
+    fn check_header_timeout(&self, context: &WorkerContext) -> Outcome {
+        if context.now >= self.header_deadline(context) {
+            NO_HEADER
+        } else {
+            Outcome::Wait
+        }
+    }
+
+    fn announced(&self) -> Option<(SocketAddr, SocketAddr)> {
+        self.origin.as_ref()?.announced
+    }
+
+    /// The addresses of client and target. `None` if the client has reset the connection.
+    fn addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
+        let socket = self.client.socket();
+        self.announced()
+            .or_else(|| socket.peer_addr().ok().zip(socket.local_addr().ok()))
+    }
+
+    /// `None` if the client has reset the connection.
+    fn client_address(&self) -> Option<SocketAddr> {
+        match self.announced() {
+            // A proxy with one socket for both IP versions announces IPv4 clients in IPv6 notation.
+            Some((client, _)) => Some(SocketAddr::new(client.ip().to_canonical(), client.port())),
+            None => self.client.socket().peer_addr().ok(),
+        }
+    }
+
+    /// Where the client connects from. `None` if it has reset the connection.
+    pub(crate) fn source(&self) -> Option<Source> {
+        self.client_address().map(|address| address.ip().into())
+    }
+
+    /// Counts the connection for the limits per source if a reload has added one.
+    pub(crate) fn take_missing_permit(&mut self, context: &WorkerContext) {
+        let has_permit = self
+            .origin
+            .as_ref()
+            .is_some_and(|origin| origin.permit.is_some());
+        if !has_permit
+            && !matches!(self.stage, Stage::Accepted)
+            && context.limits_sources(self.service)
+        {
+            let permit = self
+                .source()
+                .and_then(|source| context.add_permit(self.service, source));
+            self.origin.get_or_insert_default().permit = permit;
+        }
+    }
+
+    /// Updates the readiness of the socket with `tag`. Returns false if the connection has no such
+    /// socket any more.
+    pub(crate) fn record_event(&mut self, tag: u32, event: &Event) -> bool {
+        let backend = match &mut self.stage {
+            Stage::Connecting(connecting) => {
+                connecting.attempt.as_mut().map(|attempt| &mut attempt.side)
+            }
+            Stage::Accepted | Stage::Waiting { .. } => None,
+            Stage::Relaying(relay) => Some(&mut relay.backend),
+        };
+        let side = if self.client.tag == tag {
+            Some(&mut self.client)
+        } else {
+            backend
+        };
+        match side.filter(|side| side.tag == tag) {
+            Some(side) => {
+                side.record_event(event);
+                true
+            }
+            None => false,
+        }
+    }
+
+    /// Does everything that the readiness of the sockets allows.
+    pub(crate) fn advance(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        match &mut self.stage {
+            Stage::Accepted => self.read_header(slot, context),
+            Stage::Connecting(_) if self.client.has_error => CLIENT_GONE,
+            Stage::Connecting(connecting) => match &mut connecting.attempt {
+                Some(attempt) if attempt.side.writable => {
+                    let side = &attempt.side;
+                    let frontend = || self.client.socket().local_addr().ok();
+                    let address = context.destination(self.service, &attempt.target, frontend);
+                    match connect::result(
+                        side.socket(),
+                        side.has_error,
+                        address,
+                        &mut context.remote_addresses,
+                    ) {
+                        Ok(connected) => {
+                            attempt.side.is_reset = connected == Connected::Reset;
+                            self.start_relaying(context);
+                            self.relay(slot, context)
+                        }
+                        Err(failure) => self.retry_after_failure(failure, slot, context),
+                    }
+                }
+                Some(_) | None => Outcome::Wait,
+            },
+            Stage::Waiting { .. } if self.client.has_left() => CLIENT_GONE,
+            Stage::Waiting { .. } => Outcome::Wait,
+            Stage::Relaying(_) => self.relay(slot, context),
+        }
+    }
+
+    /// Applies the timeouts that have expired, if any.
+    pub(crate) fn check_timeouts(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let now = context.now;
+        match &mut self.stage {
+            Stage::Connecting(connecting) => match &mut connecting.attempt {
+                Some(attempt) if now >= attempt.times_out_at => {
+                    self.retry_after_failure(ConnectFailure::Timeout, slot, context)
+                }
+                Some(attempt) if attempt.overdue_at.is_some_and(|at| now >= at) => {
+                    attempt.overdue_at = None;
+                    self.retry_after_delay(slot, context)
+                }
+                Some(_) | None => Outcome::Wait,
+            },
+            Stage::Accepted => self.check_header_timeout(context),
+            Stage::Waiting {
+                until,
+                awaited: Awaited::Retry,
+            } if now >= *until && *until < self.accepted_at + context.retry_time(self.service) => {
+                self.connect_again(slot, context)
+            }
+            // A slow check must not keep the client from the other backends.
+            Stage::Waiting {
+                until,
+                awaited: Awaited::Permit,
+            } if now >= *until && context.pools.has_unchecked(self.service) => {
+                self.connect_again(slot, context)
+            }
+            Stage::Waiting { until, .. } if now >= *until => self.reject_without_backend(context),
+            Stage::Waiting { .. } => Outcome::Wait,
+            Stage::Relaying(relay) => {
+                if let Some(time) = context.keepalive(self.service)
+                    && now >= self.accepted_at + KEEPALIVE_AGE
+                    && !std::mem::replace(&mut self.has_keepalive, true)
+                {
+                    self.client.send_keepalives(time);
+                    relay.backend.send_keepalives(time);
+                }
+                let outcome = relay.check_timeouts(context.timeouts(self.service), now);
+                if outcome == Outcome::Continue {
+                    self.exchange = Exchange::Ends(
+                        self.exchange
+                            .ending(CloseReason::ClientTimeout, now.since(self.accepted_at)),
+                    );
+                    if let Some(record) = &mut self.record {
+                        record.end = CloseReason::ClientTimeout;
+                    }
+                }
+                outcome
+            }
+        }
+    }
+
+    /// When [`check_timeouts`](Self::check_timeouts) must be called.
+    pub(crate) fn deadline(&self, context: &WorkerContext) -> Option<Time> {
+        match &self.stage {
+            Stage::Connecting(connecting) => {
+                let attempt = connecting.attempt.as_ref()?;
+                Some(
+                    attempt
+                        .overdue_at
+                        .map_or(attempt.times_out_at, |at| at.min(attempt.times_out_at)),
+                )
+            }
+            Stage::Accepted => Some(self.header_deadline(context)),
+            Stage::Waiting { until, .. } => Some(*until),
+            Stage::Relaying(relay) => {
+                let timeout = relay.deadline(context.timeouts(self.service));
+                let needs_keepalive =
+                    !self.has_keepalive && context.keepalive(self.service).is_some();
+                Some(if needs_keepalive {
+                    timeout.min(self.accepted_at + KEEPALIVE_AGE)
+                } else {
+                    timeout
+                })
+            }
+        }
+    }
+
+    /// Whether the client connected to one of `addresses`.
+    pub(crate) fn is_to(&self, addresses: &[IpAddr]) -> bool {
+        self.client
+            .socket()
+            .local_addr()
+            .is_ok_and(|address| addresses.contains(&address.ip()))
+    }
+
+    /// Whether the connection's backend has one of these addresses.
+    pub(crate) fn is_at(
+        &self,
+        addresses: &[(ServiceIndex, SocketAddr)],
+        context: &WorkerContext,
+    ) -> bool {
+        let address = match &self.stage {
+            Stage::Connecting(connecting) => connecting
+                .attempt
+                .as_ref()
+                .map(|attempt| attempt.target.address),
+            Stage::Accepted | Stage::Waiting { .. } => None,
+            Stage::Relaying(relay) => relay.backend_address(),
+        };
+        let Some(own) = address else { return false };
+        let is_own = |other: SocketAddr| {
+            other == own || context.keeps_port(self.service) && other.ip() == own.ip()
+        };
+        addresses
+            .iter()
+            .any(|(service, address)| *service == self.service && is_own(*address))
+    }
+
+    /// Ends the connection to a backend that the pools close. A client that is not connected to it
+    /// yet gets another one.
+    pub(crate) fn leave_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            let Stage::Relaying(relay) = &self.stage else {
+                return Outcome::Wait;
+            };
+            let end = relay
+                .backend_address()
+                .and_then(|at| context.pools.reason_to_leave(self.service, at));
+            return Outcome::Close(end.unwrap_or(CloseReason::BackendDown));
+        };
+        if let Some(attempt) = connecting.attempt.take() {
+            attempt.abandon();
+        }
+        self.connect(slot, context)
+    }
+
+    /// Closes both sides and updates the counters.
+    pub(crate) fn close(mut self, end: CloseReason, context: &WorkerContext) {
+        if let Some(record) = self.record.take() {
+            self.log(record, end, context);
+        }
+        let counters = context.counters(self.service);
+        if let CloseReason::Rejected(reason) = end {
+            counters.count_rejection(reason);
+        }
+        counters.active.subtract_one();
+        context.remove_connection(self.service);
+        match self.stage {
+            Stage::Accepted => self.client.reset(),
+            Stage::Connecting(connecting) => {
+                if let Some(attempt) = connecting.attempt {
+                    attempt.abandon();
+                }
+                self.client.close_gracefully();
+            }
+            Stage::Waiting { .. } => {
+                counters.waiting.subtract_one();
+                self.client.close_gracefully();
+            }
+            Stage::Relaying(relay) => {
+                let age = context.now.since(self.accepted_at);
+                counters.count_closed(age);
+                let ending = self.exchange.ending(relay.end(&self.client, end), age);
+                relay.close(self.client, ending, self.reply);
+            }
+        }
+    }
+
+    fn log(&self, mut record: Box<ConnectionRecord>, end: CloseReason, context: &WorkerContext) {
+        let (end, backend_connections) = match &self.stage {
+            Stage::Relaying(relay) => (relay.end(&self.client, end), relay.backend_connections()),
+            Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => (end, 0),
+        };
+        if record.end == CloseReason::Closed {
+            record.end = end;
+        }
+        record.duration = context.now.since(self.accepted_at);
+        (record.service_connections, record.node_connections) =
+            context.open_connections(self.service);
+        record.backend_connections = backend_connections;
+        (context.config.log)(record);
+    }
+
+    /// The entry in the list of open connections. `None` if the client has reset the connection.
+    pub(crate) fn describe(&self, context: &WorkerContext) -> Option<OpenConnection> {
+        let backend = match &self.stage {
+            Stage::Relaying(relay) => relay
+                .backend_address()
+                .map(|address| (relay.backend_id(), address)),
+            Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => None,
+        };
+        Some(OpenConnection {
+            service: context.service_id(self.service),
+            client: self.client_address()?,
+            backend,
+            age: context.now.since(self.accepted_at),
+            bytes: self.client.transferred(),
+        })
+    }
+
+    /// Whether the client waits for a usable backend.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self.stage, Stage::Waiting { .. })
+    }
+
+    /// Whether the client waits because a backend has reached its limit of connections. The other
+    /// backends have refused this client.
+    pub(crate) fn is_waiting_for_permit(&self) -> bool {
+        matches!(
+            self.stage,
+            Stage::Waiting {
+                awaited: Awaited::Permit,
+                ..
+            }
+        )
+    }
+
+    pub(crate) fn accepted_at(&self) -> Time {
+        self.accepted_at
+    }
+
+    /// Ends the wait for a usable backend and tries all backends again.
+    pub(crate) fn connect_again(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        context.counters(self.service).waiting.subtract_one();
+        if matches!(
+            self.stage,
+            Stage::Waiting {
+                awaited: Awaited::Retry,
+                ..
+            }
+        ) {
+            context.count_retry(self.service, self.record.as_deref_mut());
+        }
+        self.begin_selection(context);
+        self.connect(slot, context)
+    }
+
+    fn begin_selection(&mut self, context: &WorkerContext) {
+        let selection =
+            context.select_backend(self.service, self.accepted_at, || self.client_address());
+        let pools_version = context.pools_version;
+        self.stage = Stage::Connecting(Box::new(Connecting {
+            selection,
+            attempt: None,
+            pools_version,
+        }));
+    }
+
+    /// Waits for a usable backend, unless the client or its service has been without one for too
+    /// long.
+    fn wait_for_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let Stage::Connecting(connecting) = &self.stage else {
+            return Outcome::Wait;
+        };
+        let unserved_since = context.pools.unserved_since(self.service);
+        let since = unserved_since.map_or(self.accepted_at, |at| at.min(self.accepted_at));
+        let timeouts = context.timeouts(self.service);
+        let (awaited, until) = if connecting.selection.awaits_permit(&context.pools) {
+            (Awaited::Permit, since + timeouts.queue)
+        } else if connecting.selection.is_retry() {
+            (
+                Awaited::Retry,
+                (self.accepted_at + context.retry_time(self.service))
+                    .min(context.now + RETRY_PAUSE),
+            )
+        } else {
+            (Awaited::Backend, since + timeouts.queue)
+        };
+        let is_new = self.accepted_at == context.now;
+        if context.now >= until || is_new && context.pools.is_down(self.service) {
+            return self.reject_without_backend(context);
+        }
+        if self.client.has_left() {
+            return CLIENT_GONE;
+        }
+        let has_new_pools = connecting.pools_version != context.pools_version;
+        context.counters(self.service).waiting.add(1);
+        self.stage = Stage::Waiting { until, awaited };
+        // A backend that has failed for this client may have returned since.
+        if has_new_pools {
+            self.connect_again(slot, context)
+        } else {
+            Outcome::Wait
+        }
+    }
+
+    fn reject_without_backend(&self, context: &WorkerContext) -> Outcome {
+        context.report(ProxyReport::NoBackend {
+            service: context.service_id(self.service),
+        });
+        Outcome::Close(CloseReason::Rejected(Rejection::NoBackend))
+    }
+
+    /// Starts an attempt to connect to the next backend.
+    fn connect(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let service = self.service;
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let selection = &mut connecting.selection;
+        loop {
+            let Some((target, permit)) = selection.next(&context.pools) else {
+                return self.wait_for_backend(slot, context);
+            };
+            let tag = context.next_tag();
+            let token = EventSource::Connection { slot, tag }.token();
+            let congestion_control = context.config.settings.congestion_control.as_deref();
+            let address =
+                context.destination(service, &target, || self.client.socket().local_addr().ok());
+            let side = connect::start(address, congestion_control).and_then(|socket| {
+                Side::connecting(socket, &context.registry, token, tag)
+                    .map_err(|_| StartError::Resources)
+            });
+            match side {
+                Ok(side) => {
+                    if selection.is_retry() {
+                        context.count_retry(service, self.record.as_deref_mut());
+                    }
+                    let started = context.now;
+                    let times_out_at = started + context.timeouts(service).connect;
+                    let limit = context.connect_time(target.backend).limit();
+                    let overdue_at = (!selection.is_second_chance()).then(|| started + limit);
+                    connecting.attempt = Some(ConnectAttempt {
+                        target,
+                        permit,
+                        side,
+                        started,
+                        overdue_at,
+                        times_out_at,
+                    });
+                    return Outcome::Wait;
+                }
+                Err(StartError::Resources) => {
+                    context.out_of_resources = true;
+                    return Outcome::Close(CloseReason::Rejected(Rejection::Resources));
+                }
+                Err(StartError::Failed(reason)) => {
+                    selection.exclude(target);
+                    context.report_connect_failure(self.service, target, reason);
+                }
+            }
+        }
+    }
+
+    fn start_relaying(&mut self, context: &mut WorkerContext) {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return;
+        };
+        let Some(ConnectAttempt {
+            target,
+            permit,
+            mut side,
+            started,
+            ..
+        }) = connecting.attempt.take()
+        else {
+            return;
+        };
+        if let Some(header) = target.proxy_header {
+            connect::send_header(header, self.addresses(), &mut side);
+        }
+        let duration = context.now.since(started);
+        if let Some(record) = &mut self.record {
+            let backend = target.backend;
+            let address = context.destination(self.service, &target, || {
+                self.client.socket().local_addr().ok()
+            });
+            let waited = started.since(self.accepted_at);
+            record.served = Some(Served {
+                backend,
+                address,
+                waited,
+                connected_after: duration,
+            });
+        }
+        context.connect_time(target.backend).record(duration);
+        let counters = context.counters(self.service);
+        counters.count_connect(duration);
+        context.retry_waiting |= counters.waiting.get() > 0;
+        let counters = context.count_connection(&target, permit);
+        self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
+    }
+
+    fn retry_after_failure(
+        &mut self,
+        reason: ConnectFailure,
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Outcome {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let Some(attempt) = connecting.attempt.take() else {
+            return Outcome::Wait;
+        };
+        connecting.selection.exclude(attempt.target);
+        context.report_connect_failure(self.service, attempt.target, reason);
+        attempt.abandon();
+        self.connect(slot, context)
+    }
+
+    /// Gives up an overdue attempt if another backend is left. Otherwise the attempt continues.
+    fn retry_after_delay(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let Some(attempt) = &connecting.attempt else {
+            return Outcome::Wait;
+        };
+        let target = attempt.target;
+        let started = attempt.started;
+        let PoolTarget {
+            backend, address, ..
+        } = target;
+        if !context.keeps_port(self.service) {
+            context.report(ProxyReport::ConnectOverdue { backend, address });
+        }
+        if !connecting.selection.exclude_slow(target, &context.pools) {
+            return Outcome::Wait;
+        }
+        if let Some(attempt) = connecting.attempt.take() {
+            attempt.abandon();
+        }
+        let waited = context.now.since(started);
+        context.connect_time(backend).record(waited);
+        if let Some(counters) = context.backend_counters(backend) {
+            counters.count_connect_failure(ConnectFailure::Overdue);
+        }
+        self.connect(slot, context)
+    }
+
+    /// Relays data in both directions, and counts it.
+    fn relay(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let Stage::Relaying(relay) = &mut self.stage else {
+            return Outcome::Wait;
+        };
+        let idle_since = relay.last_activity();
+        let (bytes, outcome) = relay.advance(&mut self.client, context);
+        let counters = context.counters(self.service);
+        if self.exchange.awaits_reply() {
+            if bytes.sent > 0 {
+                // From the client's last byte, or else from the connect: a slow client is not the
+                // backend's fault.
+                let waited = if bytes.received > 0 {
+                    Duration::ZERO
+                } else {
+                    context.now.since(idle_since)
+                };
+                counters.count_first_byte(waited);
+                relay.count_first_byte(waited);
+                self.exchange = Exchange::Replied;
+            } else if relay.has_backend_closed_first() {
+                self.exchange = Exchange::Ends(Ending::NoReply);
+            } else if bytes.received > 0 {
+                self.exchange = Exchange::Requested;
+            }
+        }
+        if self.reply != Reply::Received {
+            self.reply = relay.count_reply(self.reply, bytes);
+        }
+        counters.received.add(bytes.received);
+        counters.sent.add(bytes.sent);
+        if let Some(record) = &mut self.record {
+            record.bytes.received += bytes.received;
+            record.bytes.sent += bytes.sent;
+        }
+        let token = EventSource::Connection {
+            slot,
+            tag: self.client.tag,
+        }
+        .token();
+        if self
+            .client
+            .watch_writable(&context.registry, token)
+            .is_err()
+        {
+            // Out of memory. Without the event the connection would hang.
+            return Outcome::Close(CloseReason::Cut);
+        }
+        outcome
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_idle_connection_takes_at_most_112_bytes() {
+        assert!(
+            size_of::<Option<Connection>>() <= 112,
+            "{} bytes",
+            size_of::<Option<Connection>>()
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! Relays data between a client and its backend.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::context::WorkerContext;
+use crate::counters::worker::TargetCounters;
+use crate::model::ending::{Ending, Reply};
+use crate::model::record::{Bytes, CloseReason};
+use crate::socket::flow::{Flow, Progress};
+use crate::socket::side::Side;
+use chinthe_config::Timeouts;
+use chinthe_core::{BackendId, Time};
+
+/// The backend's side of a connection, and the data in both directions.
+#[derive(Debug)]
+pub(crate) struct Relay {
+    /// Still counts after the backend was removed from the plan.
+    counters: Arc<TargetCounters>,
+    pub(crate) backend: Side,
+    /// From the client to the backend.
+    upload: Flow,
+    /// From the backend to the client.
+    download: Flow,
+    last_activity: Time,
+}
+
+impl Relay {
+    pub(crate) fn new(backend: Side, counters: Arc<TargetCounters>, now: Time) -> Self {
+        let (upload, download) = Default::default();
+        Self {
+            counters,
+            backend,
+            upload,
+            download,
+            last_activity: now,
+        }
+    }
+
+    /// `None` if the backend has reset the connection.
+    pub(crate) fn backend_address(&self) -> Option<SocketAddr> {
+        self.backend.socket().peer_addr().ok()
+    }
+
+    pub(crate) fn backend_id(&self) -> BackendId {
+        self.counters.id
+    }
+
+    pub(crate) fn last_activity(&self) -> Time {
+        self.last_activity
+    }
+
+    /// Whether the backend has ended its stream, and the client has not.
+    pub(crate) fn has_backend_closed_first(&self) -> bool {
+        self.download.is_ending() && !self.upload.is_ending()
+    }
+
+    /// Returns the state of the reply after these bytes, and counts its change.
+    pub(crate) fn count_reply(&self, before: Reply, bytes: Bytes) -> Reply {
+        let after = before.after(bytes, self.upload.is_ending());
+        let unanswered = &self.counters.backend.unanswered;
+        match (before == Reply::Missed, after == Reply::Missed) {
+            (false, true) => unanswered.add(1),
+            // Some clients end their stream after the request, and then wait for the reply.
+            (true, false) => unanswered.subtract_one(),
+            _ => {}
+        }
+        after
+    }
+
+    pub(crate) fn count_first_byte(&self, waited: Duration) {
+        self.counters.backend.count_first_byte(waited);
+    }
+
+    /// Relays data in both directions. Returns the bytes that were written.
+    pub(crate) fn advance(
+        &mut self,
+        client: &mut Side,
+        context: &mut WorkerContext,
+    ) -> (Bytes, Outcome) {
+        let backend = &mut self.backend;
+        let mut up = Progress::default();
+        let mut down = Progress::default();
+        // One direction can find out that a side is reset. That ends the other direction too, so
+        // both run again.
+        loop {
+            let resets = (client.is_reset, backend.is_reset);
+            let is_last = self.download.is_done();
+            up = up.and(
+                self.upload
+                    .advance(client, backend, &mut context.buffers, is_last),
+            );
+            let is_last = self.upload.is_done();
+            down = down.and(
+                self.download
+                    .advance(backend, client, &mut context.buffers, is_last),
+            );
+            if (client.is_reset, backend.is_reset) == resets {
+                break;
+            }
+        }
+        if up.is_active || down.is_active {
+            self.last_activity = context.now;
+            self.counters.backend.received.add(up.written);
+            self.counters.backend.sent.add(down.written);
+        }
+        let outcome = if self.upload.is_done() && self.download.is_done() {
+            Outcome::Close(CloseReason::Closed)
+        } else if up.has_more || down.has_more {
+            Outcome::Continue
+        } else {
+            Outcome::Wait
+        };
+        (
+            Bytes {
+                received: up.written,
+                sent: down.written,
+            },
+            outcome,
+        )
+    }
+
+    /// Whether the proxy waits for the client, and whether for the backend: for data, or until it
+    /// accepts what was sent.
+    fn awaits(&self) -> (bool, bool) {
+        let reads = |flow: &Flow| !flow.is_ending() && !flow.is_blocked();
+        let client = reads(&self.upload) || self.download.is_blocked();
+        (client, reads(&self.download) || self.upload.is_blocked())
+    }
+
+    /// Applies the timeouts that have expired, if any.
+    pub(crate) fn check_timeouts(&mut self, timeouts: &Timeouts, now: Time) -> Outcome {
+        let idle = now.since(self.last_activity);
+        let (awaits_client, awaits_backend) = self.awaits();
+        if idle >= timeouts.server && (awaits_backend || !awaits_client) {
+            let is_client_silent = awaits_client && idle >= timeouts.client;
+            return Outcome::Close(if is_client_silent {
+                CloseReason::ClientTimeout
+            } else {
+                CloseReason::ServerTimeout
+            });
+        }
+        if idle < timeouts.client || !awaits_client {
+            return Outcome::Wait;
+        }
+        if !awaits_backend || self.download.is_blocked() {
+            return Outcome::Close(CloseReason::ClientTimeout);
+        }
+        // The backend receives an end of stream and may still answer.
+        self.upload.end();
+        Outcome::Continue
+    }
+
+    /// When [`check_timeouts`](Self::check_timeouts) must be called.
+    pub(crate) fn deadline(&self, timeouts: &Timeouts) -> Time {
+        let timeout = match self.awaits() {
+            (true, true) => timeouts.client.min(timeouts.server),
+            (true, false) => timeouts.client,
+            (false, true | false) => timeouts.server,
+        };
+        self.last_activity + timeout
+    }
+
+    /// Why the connection ends, if the worker was told `end`.
+    pub(crate) fn end(&self, client: &Side, end: CloseReason) -> CloseReason {
+        match end {
+            CloseReason::Closed if client.is_reset => CloseReason::ClientReset,
+            CloseReason::Closed if self.backend.is_reset => CloseReason::BackendReset,
+            _ => end,
+        }
+    }
+
+    /// The open connections to the backend's address, this one included.
+    pub(crate) fn backend_connections(&self) -> usize {
+        self.counters.load.open()
+    }
+
+    /// Closes both sides. A reset is passed on.
+    pub(crate) fn close(self, client: Side, ending: Ending, reply: Reply) {
+        self.counters.backend.count_ending(ending, reply);
+        self.counters.backend.active.subtract_one();
+        self.counters.load.remove_one();
+        match (client.is_reset, self.backend.is_reset) {
+            (true, true) => {}
+            (true, false) => self.backend.close_and_free_port(),
+            (false, true) => client.close_with_reset(),
+            (false, false) if self.upload.is_done() && self.download.is_done() => {
+                if !client.has_ended() {
+                    // After the client's timeout, the proxy has not read what the client sent.
+                    client.close_gracefully();
+                }
+            }
+            (false, false) => {
+                client.close_gracefully();
+                self.backend.close_gracefully();
+            }
+        }
+    }
+}
+
+/// What the worker does with a connection after its turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// Wait for an event or the deadline.
+    Wait,
+    /// Give the connection another turn soon.
+    Continue,
+    /// Close the connection.
+    Close(CloseReason),
+}

@@ -1,0 +1,4 @@
+//! Proxied UDP sessions.
+
+pub(crate) mod session;
+pub(crate) mod table;

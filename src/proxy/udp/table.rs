@@ -1,0 +1,457 @@
+//! The UDP sessions of one worker, within the limits of connections.
+//!
+//! UDP has no end of a session, so most sessions are over long before their timeout. When a limit
+//! is reached, a new client therefore replaces the session that has been idle longest. A limit that
+//! all services share costs the service with the most sessions one.
+
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::time::Duration;
+
+use super::session::{Client, DATAGRAMS_PER_TURN, Session};
+use crate::context::WorkerContext;
+use crate::model::plan::ServiceIndex;
+use crate::model::record::CloseReason;
+use crate::model::report::{ProxyReport, Rejection, ReportLimiter};
+use crate::socket::datagram;
+use crate::socket::listener::Listener;
+use crate::socket::token::EventSource;
+use chinthe_core::Time;
+use chinthe_wire::path_check;
+
+/// No datagram is longer.
+const LONGEST: usize = 65_536;
+
+/// A service counts as full for this time after it has dropped a datagram of a new client.
+const FULL_TIME: Duration = Duration::from_secs(5);
+
+/// How many datagrams may wait for the first check of a backend, and how many bytes they may have
+/// together.
+const MOST_WAITING: usize = 4096;
+const MOST_WAITING_BYTES: usize = 1 << 20;
+
+/// How long a session that has to leave its backend waits for missing answers.
+const LEAVE_TIME: Duration = Duration::from_secs(1);
+
+/// How often an old daemon looks for sessions that expect no more answers.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(crate) struct Sessions {
+    slots: Vec<Option<Session>>,
+    free: Vec<usize>,
+    by_client: HashMap<Client, usize>,
+    /// The slots of the sessions that only wait for answers, and when they end. Their clients'
+    /// datagrams begin other sessions.
+    leaving: BTreeSet<usize>,
+    leave_at: Option<Time>,
+    /// For each service the slots of its sessions, by [`Session::listed_at`]. A datagram doesn't
+    /// move an entry. The first entry is corrected when it is needed.
+    by_activity: Vec<BTreeSet<(Time, usize)>>,
+    /// How many sessions the worker may have.
+    limit: usize,
+    waiting: Vec<Waiting>,
+    waiting_bytes: usize,
+    /// When the waiting datagrams get their next attempt.
+    retry_at: Option<Time>,
+    /// Set after a new daemon has got the listeners.
+    sweep_at: Option<Time>,
+    /// The services that count as full, and until when.
+    full: Vec<(ServiceIndex, Time)>,
+    reports: ReportLimiter,
+    buffer: Vec<u8>,
+}
+
+/// A datagram that waits for the first check of a backend.
+struct Waiting {
+    service: ServiceIndex,
+    client: Client,
+    since: Time,
+    bytes: Vec<u8>,
+}
+
+pub(crate) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Listener> {
+    listeners.get(
+        listeners
+            .binary_search_by_key(&number, |listener| listener.number)
+            .ok()?,
+    )
+}
+
+impl Sessions {
+    pub(crate) fn len(&self) -> usize {
+        self.by_client.len() + self.leaving.len()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Session> {
+        self.slots.iter().flatten()
+    }
+
+    /// Passes up to [`DATAGRAMS_PER_TURN`] datagrams of the listener at `port` on.
+    #[inline(never)]
+    pub(crate) fn receive_datagrams(
+        &mut self,
+        listener: &mut Listener,
+        port: u16,
+        tcp_connections: usize,
+        context: &mut WorkerContext,
+    ) {
+        // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
+        let max_connections = context.config.max_connections;
+        self.limit = max_connections
+            .div_ceil(2)
+            .min(max_connections.saturating_sub(tcp_connections))
+            .min(context.config.max_sessions);
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.resize(LONGEST, 0);
+        for _ in 0..DATAGRAMS_PER_TURN {
+            match datagram::receive(&listener.socket, &mut buffer) {
+                Ok((length, address, target)) if buffer[..length] == *path_check::QUESTION => {
+                    // The other node repeats its question.
+                    let _ = datagram::send(&listener.socket, path_check::ANSWER, target, address);
+                }
+                Ok((length, address, target)) => {
+                    let client = Client {
+                        address,
+                        frontend: (target, port).into(),
+                        listener: listener.number,
+                    };
+                    self.pass_on(
+                        listener.service,
+                        client,
+                        context.now,
+                        &buffer[..length],
+                        context,
+                    );
+                }
+                Err(error) => {
+                    listener.is_ready = error.kind() == io::ErrorKind::Interrupted;
+                    break;
+                }
+            }
+        }
+        self.buffer = buffer;
+    }
+
+    /// Passes on a datagram that has arrived at `since`, lets it wait, or drops it.
+    fn pass_on(
+        &mut self,
+        service: ServiceIndex,
+        client: Client,
+        since: Time,
+        bytes: &[u8],
+        context: &mut WorkerContext,
+    ) {
+        let known = self.by_client.get(&client).copied();
+        let until = since + context.timeouts(service).queue;
+        match known.map_or_else(|| self.begin(service, client, since, context), Ok) {
+            Ok(slot) => {
+                if let Some(session) = &mut self.slots[slot]
+                    && let Err(rejection) = session.send(bytes, context)
+                {
+                    self.end(slot, CloseReason::Rejected(rejection), context);
+                }
+            }
+            Err(Rejection::NoBackend)
+                if context.pools.has_unchecked(service)
+                    && context.now < until
+                    && self.waiting.len() < MOST_WAITING
+                    && self.waiting_bytes + bytes.len() <= MOST_WAITING_BYTES =>
+            {
+                self.waiting.push(Waiting {
+                    service,
+                    client,
+                    since,
+                    bytes: bytes.to_vec(),
+                });
+                self.waiting_bytes += bytes.len();
+                self.retry_at = Some(self.retry_at.map_or(until, |at| at.min(until)));
+            }
+            Err(rejection) => {
+                context.counters(service).connections.add(1);
+                self.count_rejection(service, rejection, context);
+            }
+        }
+    }
+
+    /// A stale event does no harm: the slot is empty, or its new session has nothing to read.
+    #[inline(never)]
+    pub(crate) fn relay_answers(
+        &mut self,
+        slot: usize,
+        listeners: &[Listener],
+        context: &WorkerContext,
+    ) {
+        if let Some(Some(session)) = self.slots.get_mut(slot)
+            && let Some(listener) = find_listener(listeners, session.client.listener)
+            && let Err(rejection) =
+                session.relay_answers(&listener.socket, &mut self.buffer, context)
+        {
+            self.end(slot, CloseReason::Rejected(rejection), context);
+        }
+    }
+
+    /// Returns the slot of the new session. A client that is refused ends no other session.
+    fn begin(
+        &mut self,
+        service: ServiceIndex,
+        client: Client,
+        since: Time,
+        context: &mut WorkerContext,
+    ) -> Result<usize, Rejection> {
+        let source = context.take_permit(service, client.address.ip())?;
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        let session = self
+            .open(service, client, since, slot, context)
+            .inspect_err(|_| self.free.push(slot));
+        self.slots[slot] = Some(session?.start(source, context));
+        self.by_client.insert(client, slot);
+        if self.by_activity.len() <= service.position() {
+            self.by_activity
+                .resize_with(service.position() + 1, BTreeSet::new);
+        }
+        self.by_activity[service.position()].insert((context.now, slot));
+        Ok(slot)
+    }
+
+    /// Opens a session, and makes room for it within all limits.
+    fn open(
+        &mut self,
+        service: ServiceIndex,
+        client: Client,
+        since: Time,
+        slot: usize,
+        context: &WorkerContext,
+    ) -> Result<Session, Rejection> {
+        if context.pools.are_all_full(service) {
+            self.evict(service, context);
+        }
+        let open = || {
+            Session::open(
+                service,
+                client,
+                since,
+                EventSource::Session(slot).token(),
+                context,
+            )
+        };
+        let session = match open() {
+            // Other programs or an old daemon have the remaining ports.
+            Err(Rejection::Resources) if self.evict(self.largest(service), context) => open(),
+            session => session,
+        };
+        let session = session.inspect_err(|rejection| {
+            context
+                .shared
+                .shortages
+                .add((*rejection == Rejection::Resources).into());
+        })?;
+        // Another worker can take the place that an eviction has freed.
+        while !context.add_connection(service) {
+            if !self.evict(service, context) {
+                self.mark_full(service, context);
+                return Err(Rejection::Resources);
+            }
+        }
+        if self.len() >= self.limit && !self.evict(self.largest(service), context) {
+            context.remove_connection(service);
+            self.mark_full(service, context);
+            return Err(Rejection::Resources);
+        }
+        Ok(session)
+    }
+
+    /// The service with the most sessions. Of equal ones, `own`.
+    fn largest(&self, own: ServiceIndex) -> ServiceIndex {
+        let services = self.by_activity.iter().enumerate();
+        let largest = services.max_by_key(|(at, sessions)| (sessions.len(), *at == own.position()));
+        largest.map_or(own, |(at, _)| ServiceIndex::at(at))
+    }
+
+    /// The slot of the service's session that has been idle longest, if the time of its last
+    /// datagram `is_old`.
+    fn idle_longest(
+        &mut self,
+        service: ServiceIndex,
+        is_old: impl Fn(Time) -> bool,
+    ) -> Option<usize> {
+        let sessions = self.by_activity.get_mut(service.position())?;
+        loop {
+            let (listed_at, slot) = sessions.first().copied().filter(|(at, _)| is_old(*at))?;
+            let session = self.slots[slot].as_mut()?;
+            if session.last_activity == listed_at {
+                return Some(slot);
+            }
+            session.listed_at = session.last_activity;
+            sessions.pop_first();
+            sessions.insert((session.listed_at, slot));
+        }
+    }
+
+    /// Ends the service's session that has been idle longest. False if it has none.
+    fn evict(&mut self, service: ServiceIndex, context: &WorkerContext) -> bool {
+        let slot = self.idle_longest(service, |_| true);
+        slot.inspect(|slot| self.end(*slot, CloseReason::Evicted, context))
+            .is_some()
+    }
+
+    fn mark_full(&mut self, service: ServiceIndex, context: &WorkerContext) {
+        context.counters(service).set_full(true);
+        self.full.retain(|(other, _)| *other != service);
+        self.full.push((service, context.now + FULL_TIME));
+        if self.reports.is_due(context.now) {
+            context.report(ProxyReport::Full {
+                service: context.service_id(service),
+                main_source: None,
+            });
+        }
+    }
+
+    fn count_rejection(
+        &mut self,
+        service: ServiceIndex,
+        rejection: Rejection,
+        context: &WorkerContext,
+    ) {
+        context.counters(service).count_rejection(rejection);
+        if rejection == Rejection::NoBackend && self.reports.is_due(context.now) {
+            context.report(ProxyReport::NoBackend {
+                service: context.service_id(service),
+            });
+        }
+    }
+
+    fn end(&mut self, slot: usize, end: CloseReason, context: &WorkerContext) {
+        let Some(session) = self.slots[slot].take() else {
+            return;
+        };
+        if !self.leaving.remove(&slot) {
+            self.by_client.remove(&session.client);
+        }
+        self.by_activity[session.service.position()].remove(&(session.listed_at, slot));
+        self.free.push(slot);
+        if let CloseReason::Rejected(rejection) = end {
+            context
+                .shared
+                .shortages
+                .add((rejection == Rejection::Resources).into());
+            self.count_rejection(session.service, rejection, context);
+        }
+        session.end(end, context);
+    }
+
+    pub(crate) fn end_all(
+        &mut self,
+        end: CloseReason,
+        context: &WorkerContext,
+        is_selected: impl Fn(&Session) -> bool,
+    ) {
+        for slot in 0..self.slots.len() {
+            if self.slots[slot].as_ref().is_some_and(&is_selected) {
+                self.end(slot, end, context);
+            }
+        }
+    }
+
+    /// Ends the sessions of the listeners that are not among `listeners` any more.
+    pub(crate) fn follow_listeners(&mut self, listeners: &[Listener], context: &WorkerContext) {
+        let is_closed = |client: Client| find_listener(listeners, client.listener).is_none();
+        self.waiting.retain(|waiting| !is_closed(waiting.client));
+        self.end_all(CloseReason::Cut, context, |session| {
+            is_closed(session.client)
+        });
+    }
+
+    /// Ends the sessions of lost backends. The client's next datagram begins a session at another
+    /// one.
+    pub(crate) fn follow_pools(&mut self, context: &WorkerContext) {
+        for slot in 0..self.slots.len() {
+            let Some(session) = &self.slots[slot] else {
+                continue;
+            };
+            let until = session.last_activity + LEAVE_TIME;
+            match session
+                .reason_to_leave(context)
+                .filter(|_| !self.leaving.contains(&slot))
+            {
+                // A backend that an operator has taken out of use still answers.
+                Some(CloseReason::BackendDown) if session.lacks_answer() && context.now < until => {
+                    self.by_client.remove(&session.client);
+                    self.leaving.insert(slot);
+                    self.leave_at = self.leave_at.max(Some(until));
+                }
+                Some(end) => self.end(slot, end, context),
+                None => {}
+            }
+        }
+        self.retry_at = self.retry_at.and(Some(context.now));
+    }
+
+    /// A new daemon gets the clients' datagrams from now on. The sessions stay only for the
+    /// backends' answers.
+    pub(crate) fn finish(&mut self, now: Time) {
+        self.sweep_at = Some(now);
+    }
+
+    #[inline(never)]
+    pub(crate) fn check_timeouts(&mut self, context: &mut WorkerContext) {
+        let now = context.now;
+        for service in (0..self.by_activity.len()).map(ServiceIndex::at) {
+            let timeout = idle_timeout(service, context);
+            while let Some(slot) = self.idle_longest(service, |at| at + timeout <= now) {
+                // UDP has no other orderly end.
+                self.end(slot, CloseReason::Closed, context);
+            }
+        }
+        if self.leave_at.take_if(|at| *at <= now).is_some() {
+            while let Some(slot) = self.leaving.first().copied() {
+                self.end(slot, CloseReason::BackendDown, context);
+            }
+        }
+        if self.retry_at.take_if(|at| *at <= now).is_some() {
+            self.waiting_bytes = 0;
+            for Waiting {
+                service,
+                client,
+                since,
+                bytes,
+            } in std::mem::take(&mut self.waiting)
+            {
+                self.pass_on(service, client, since, &bytes, context);
+            }
+        }
+        if self.sweep_at.is_some_and(|at| at <= now) {
+            self.sweep_at = Some(now + SWEEP_INTERVAL);
+            self.end_all(CloseReason::Closed, context, |session| {
+                !session.lacks_answer() && !session.is_recent(now)
+            });
+        }
+        for (service, _) in self.full.extract_if(.., |(_, until)| *until <= now) {
+            context.counters(service).set_full(false);
+        }
+    }
+
+    #[inline(never)]
+    pub(crate) fn next_timeout(&self, context: &WorkerContext) -> Option<Time> {
+        let idle = self
+            .by_activity
+            .iter()
+            .enumerate()
+            .filter_map(|(at, sessions)| {
+                Some(sessions.first()?.0 + idle_timeout(ServiceIndex::at(at), context))
+            });
+        idle.chain(self.leave_at)
+            .chain(self.retry_at)
+            .chain(self.sweep_at)
+            .min()
+    }
+}
+
+/// After this time without a datagram a session ends.
+fn idle_timeout(service: ServiceIndex, context: &WorkerContext) -> Duration {
+    let timeouts = context.timeouts(service);
+    timeouts.client.min(timeouts.server)
+}

@@ -1,0 +1,47 @@
+//! The changes that the controlling threads pass to a worker.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, OnceLock, mpsc};
+
+use socket2::Socket;
+
+use crate::balance::selection::PoolTable;
+use crate::context::service_table::WorkerPlan;
+use crate::model::plan::ServiceIndex;
+use crate::tcp::listing::Listing;
+use chinthe_core::Time;
+
+/// Changes that the worker has not applied yet.
+#[derive(Debug, Default)]
+pub(crate) struct WorkerInbox {
+    pub(crate) plan: Option<WorkerPlan>,
+    pub(crate) pools: Option<Arc<PoolTable>>,
+    pub(crate) opened: Vec<(ServiceIndex, Socket)>,
+    pub(crate) closed: Vec<(ServiceIndex, SocketAddr)>,
+    pub(crate) close_all_listeners: bool,
+    pub(crate) pass_listeners_on: bool,
+    pub(crate) cut_services: Vec<ServiceIndex>,
+    /// See `Proxy::copy_listeners`.
+    pub(crate) copy_listeners_to: Option<mpsc::Sender<io::Result<Socket>>>,
+    /// See `Proxy::abandon_connections`.
+    pub(crate) abandoned: Vec<(Option<ServiceIndex>, Vec<IpAddr>)>,
+    /// See `Proxy::count_connections`.
+    pub(crate) counts: Vec<(Vec<IpAddr>, Arc<OnceLock<u64>>)>,
+    /// See `Proxy::list_connections`.
+    pub(crate) listings: Vec<Listing>,
+    pub(crate) stop_at: Option<Time>,
+}
+
+/// Whether `closed` contains this listener.
+pub(crate) fn is_closed(
+    closed: &[(ServiceIndex, SocketAddr)],
+    service: ServiceIndex,
+    socket: &Socket,
+) -> bool {
+    socket
+        .local_addr()
+        .ok()
+        .and_then(|address| address.as_socket())
+        .is_some_and(|address| closed.contains(&(service, address)))
+}

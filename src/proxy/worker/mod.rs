@@ -1,0 +1,718 @@
+//! One worker: a thread with an event loop, its listeners and its connections.
+
+pub(crate) mod inbox;
+mod spin;
+mod timers;
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, TryLockError};
+use std::time::Duration;
+
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Poll, Waker};
+use rustix::io::Errno;
+use rustix::net::SocketFlags;
+use socket2::{Socket, Type};
+
+use self::inbox::{WorkerInbox, is_closed};
+use self::spin::{LoopStats, Spin};
+use self::timers::Timers;
+use crate::context::service_table::WorkerPlan;
+use crate::context::{WorkerConfig, WorkerContext, WorkerShared};
+use crate::model::clock::now;
+use crate::model::plan::ServiceIndex;
+use crate::model::record::CloseReason;
+use crate::model::report::{ProxyReport, ReportLimiter};
+use crate::model::source::Source;
+use crate::socket::listener::Listener;
+use crate::socket::token::EventSource;
+use crate::tcp::connection::Connection;
+use crate::tcp::listing::Listing;
+use crate::tcp::relay::Outcome;
+use crate::tcp::table::ConnectionTable;
+use crate::udp::table::Sessions;
+use chinthe_core::Time;
+
+pub(crate) struct Worker {
+    poll: Poll,
+    /// The worker only tries to lock it, and only after it was woken.
+    inbox: Arc<Mutex<WorkerInbox>>,
+    /// Ordered by their numbers.
+    listeners: Vec<Listener>,
+    /// False if no listener is ready. That saves the search through a range of ports.
+    has_ready_listener: bool,
+    next_listener: usize,
+    connections: ConnectionTable,
+    timers: Timers,
+    /// `None` until the first datagram of a UDP service.
+    sessions: Option<Box<Sessions>>,
+    /// Slots of connections that can continue immediately.
+    queue: VecDeque<usize>,
+    /// Unfinished lists of the connections. Each one advances when the worker reads its inbox.
+    listings: Vec<Listing>,
+    context: WorkerContext,
+    /// Set while file descriptors or memory are exhausted.
+    accept_paused_until: Option<Time>,
+    /// When to look for free permits at backends while clients wait for one.
+    next_permit_check: Time,
+    /// Set when the worker stops. It then cuts the connections that are still open.
+    stop_at: Option<Time>,
+    spin: Spin,
+}
+
+impl Worker {
+    /// Also returns the waker that makes the worker read its inbox.
+    pub(crate) fn new(
+        config: Arc<WorkerConfig>,
+        shared: Arc<WorkerShared>,
+        inbox: Arc<Mutex<WorkerInbox>>,
+        plan: WorkerPlan,
+        listeners: Vec<(ServiceIndex, Socket)>,
+    ) -> io::Result<(Self, Waker)> {
+        let poll = Poll::new()?;
+        let waker = Waker::new(poll.registry(), EventSource::Inbox.token())?;
+        let mut worker = Self {
+            listeners: Vec::with_capacity(listeners.len()),
+            has_ready_listener: false,
+            next_listener: 0,
+            connections: ConnectionTable::new(config.max_connections),
+            timers: Timers::new(),
+            sessions: None,
+            queue: VecDeque::new(),
+            listings: Vec::new(),
+            accept_paused_until: None,
+            next_permit_check: Time::ZERO,
+            stop_at: None,
+            spin: Spin::default(),
+            context: WorkerContext::new(poll.registry().try_clone()?, config, shared, plan),
+            poll,
+            inbox,
+        };
+        for (service, socket) in listeners {
+            worker.add_listener(service, socket)?;
+        }
+        Ok((worker, waker))
+    }
+
+    fn add_listener(&mut self, service: ServiceIndex, socket: Socket) -> io::Result<()> {
+        let number = self.next_listener;
+        let token = EventSource::Listener(number).token();
+        self.poll.registry().register(
+            &mut SourceFd(&socket.as_raw_fd()),
+            token,
+            Interest::READABLE,
+        )?;
+        self.next_listener += 1;
+        let port = socket
+            .local_addr()?
+            .as_socket()
+            .map(|address| address.port());
+        let udp_port = if socket.r#type()? == Type::DGRAM {
+            port
+        } else {
+            None
+        };
+        self.listeners.push(Listener {
+            number,
+            service,
+            socket,
+            udp_port,
+            is_ready: false,
+            has_backlog: false,
+            was_full: false,
+            full_reports: ReportLimiter::default(),
+        });
+        Ok(())
+    }
+
+    /// Accepts the clients that wait at the selected listeners, then closes these listeners.
+    /// Closing a listener resets the clients in its queue.
+    fn close_listeners(&mut self, is_selected: impl Fn(&Listener) -> bool) {
+        for listener in self
+            .listeners
+            .iter_mut()
+            .filter(|listener| is_selected(listener))
+        {
+            // A datagram would get no answer here. A new daemon with the same socket reads it
+            // instead.
+            listener.is_ready = listener.udp_port.is_none();
+        }
+        for _ in 0..FINAL_ACCEPT_ROUNDS {
+            if !self
+                .listeners
+                .iter()
+                .any(|listener| is_selected(listener) && self.can_accept(listener))
+            {
+                break;
+            }
+            self.accept_clients();
+        }
+        for listener in self
+            .listeners
+            .extract_if(.., |listener| is_selected(listener))
+        {
+            // Otherwise the events continue while a new daemon has a copy of the socket.
+            let _ = self
+                .poll
+                .registry()
+                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
+        }
+        if let Some(sessions) = &mut self.sessions {
+            sessions.follow_listeners(&self.listeners, &self.context);
+        }
+    }
+
+    /// Leaves all new clients to a new daemon, which has copies of the listeners. UDP listeners
+    /// stay open for the backends' answers.
+    fn pass_listeners_on(&mut self) {
+        self.close_listeners(|listener| listener.udp_port.is_none());
+        for listener in &mut self.listeners {
+            listener.is_ready = false;
+            let _ = self
+                .poll
+                .registry()
+                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
+        }
+        if let Some(sessions) = &mut self.sessions {
+            sessions.finish(self.context.now);
+        }
+    }
+
+    /// The event loop. Returns after the worker was stopped and all connections are closed.
+    pub(crate) fn run(mut self) {
+        let mut events = Events::with_capacity(EVENTS_PER_LOOP);
+        loop {
+            match self.wait(&mut events) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => {
+                    // The loop count then stands still, which the driver notices.
+                    tracing::error!(%error, "a proxy worker failed to wait for events and has stopped");
+                    return;
+                }
+            }
+            self.context.now = now();
+            self.context.shared.loops.add(1);
+            // Without an event the worker has slept for MAX_SLEEP. It then reads the inbox in case
+            // a wake-up was lost.
+            let mut inbox_changed = events.is_empty();
+            for event in &events {
+                match EventSource::of(event.token()) {
+                    EventSource::Inbox => inbox_changed = true,
+                    EventSource::Listener(number) => {
+                        if let Ok(index) = self
+                            .listeners
+                            .binary_search_by_key(&number, |listener| listener.number)
+                        {
+                            self.listeners[index].is_ready = true;
+                            self.has_ready_listener = true;
+                        }
+                    }
+                    EventSource::Session(slot) => {
+                        if let Some(sessions) = &mut self.sessions {
+                            sessions.relay_answers(slot, &self.listeners, &self.context);
+                        }
+                    }
+                    EventSource::Connection { slot, tag } => {
+                        let connection = self.connections.get_mut(slot);
+                        if connection.is_some_and(|connection| connection.record_event(tag, event))
+                        {
+                            self.advance(slot);
+                        }
+                    }
+                }
+            }
+            if inbox_changed {
+                self.read_inbox();
+            }
+            // A connection that enters the queue again waits for the next loop, so it can't starve
+            // the others.
+            for _ in 0..self.queue.len() {
+                if let Some(slot) = self.queue.pop_front() {
+                    self.advance_queued(slot);
+                }
+            }
+            self.check_timeouts();
+            if let Some(sessions) = &mut self.sessions {
+                sessions.check_timeouts(&mut self.context);
+            }
+            if std::mem::take(&mut self.context.retry_waiting) {
+                self.retry_waiting_clients(|_| true);
+            } else if self.context.has_clients_waiting_for_permits()
+                && self.context.now >= self.next_permit_check
+            {
+                self.next_permit_check = self.context.now + PERMIT_CHECK_INTERVAL;
+                let pools = Arc::clone(&self.context.pools);
+                self.retry_waiting_clients(|connection| {
+                    connection.is_waiting_for_permit()
+                        && pools.has_backend_below_limit(connection.service)
+                });
+            }
+            if self.has_ready_listener {
+                self.accept_clients();
+            }
+            if self.has_stopped() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for events: first in a busy loop if that is likely to be short, then asleep.
+    fn wait(&mut self, events: &mut Events) -> io::Result<()> {
+        let timeout = self.sleep_timeout();
+        if timeout.is_zero() {
+            return self.poll.poll(events, Some(timeout));
+        }
+        let stats = LoopStats {
+            events: events.iter().count(),
+            connections: self.connections.len(),
+            was_spliced: std::mem::take(&mut self.context.buffers.was_spliced),
+        };
+        let spin = self.spin.duration(stats);
+        if !spin.is_zero() {
+            let end = now() + spin.min(timeout);
+            while now() < end {
+                self.poll.poll(events, Some(Duration::ZERO))?;
+                if !events.is_empty() {
+                    self.spin.record_success();
+                    return Ok(());
+                }
+            }
+            self.spin.record_failure();
+        }
+        self.spin.record_sleep();
+        self.poll.poll(events, Some(timeout))
+    }
+
+    /// Time until the worker has something to do without an event.
+    fn sleep_timeout(&self) -> Duration {
+        if !self.queue.is_empty() {
+            return Duration::ZERO;
+        }
+        // The connections of other workers can end without an event here.
+        let mut waits_for_permit = self.context.has_clients_waiting_for_permits();
+        if self.has_ready_listener {
+            for listener in self.listeners.iter().filter(|listener| listener.is_ready) {
+                if self.can_accept(listener) {
+                    return Duration::ZERO;
+                }
+                waits_for_permit |= self.context.is_service_full(listener.service);
+            }
+        }
+        let now = self.context.now;
+        let mut until = now
+            + if waits_for_permit {
+                PERMIT_CHECK_INTERVAL
+            } else {
+                MAX_SLEEP
+            };
+        let mut limit_to = |at: Option<Time>| until = at.map_or(until, |at| at.min(until));
+        limit_to(self.timers.next());
+        limit_to(self.accept_paused_until);
+        limit_to(self.stop_at);
+        limit_to(
+            self.sessions
+                .as_ref()
+                .and_then(|sessions| sessions.next_timeout(&self.context)),
+        );
+        until.since(now)
+    }
+
+    fn can_accept(&self, listener: &Listener) -> bool {
+        let is_paused = self
+            .accept_paused_until
+            .is_some_and(|until| until > self.context.now);
+        listener.is_ready && (listener.udp_port.is_some() || !self.is_full(listener) && !is_paused)
+    }
+
+    /// Whether the worker or the listener's service has reached its limit of connections.
+    fn is_full(&self, listener: &Listener) -> bool {
+        self.connections.len() + self.sessions.as_ref().map_or(0, |sessions| sessions.len())
+            >= self.context.config.max_connections
+            || self.context.is_service_full(listener.service)
+    }
+
+    /// Accepts up to [`ACCEPTS_PER_TURN`] clients from each listener.
+    fn accept_clients(&mut self) {
+        if self.context.out_of_resources {
+            self.context.out_of_resources = false;
+            self.pause_accepting();
+        }
+        if self
+            .accept_paused_until
+            .is_some_and(|until| until <= self.context.now)
+        {
+            self.accept_paused_until = None;
+        }
+        self.has_ready_listener = false;
+        for index in 0..self.listeners.len() {
+            if !self.listeners[index].is_ready {
+                continue;
+            }
+            if let Some(port) = self.listeners[index].udp_port {
+                let sessions = self.sessions.get_or_insert_default();
+                sessions.receive_datagrams(
+                    &mut self.listeners[index],
+                    port,
+                    self.connections.len(),
+                    &mut self.context,
+                );
+                self.has_ready_listener |= self.listeners[index].is_ready;
+                continue;
+            }
+            let has_waited = self.listeners[index].has_backlog;
+            for _ in 0..ACCEPTS_PER_TURN {
+                if self.accept_paused_until.is_some() || !self.listeners[index].is_ready {
+                    break;
+                }
+                let is_full = self.is_full(&self.listeners[index]);
+                let was_full = std::mem::replace(&mut self.listeners[index].was_full, is_full);
+                if is_full != was_full {
+                    self.context
+                        .counters(self.listeners[index].service)
+                        .set_full(is_full);
+                    self.context.shared.accept_pauses.add(is_full.into());
+                    if is_full {
+                        self.report_full(index);
+                    }
+                }
+                if is_full {
+                    break;
+                }
+                self.accept_client(index, has_waited);
+            }
+            self.listeners[index].has_backlog = self.listeners[index].is_ready;
+            self.has_ready_listener |= self.listeners[index].is_ready;
+        }
+    }
+
+    /// Reports the source of more than half of the connections that fill the worker, or else the
+    /// service. Large numbers of connections are sampled.
+    fn report_full(&mut self, index: usize) {
+        let listener = &mut self.listeners[index];
+        if !listener.full_reports.is_due(self.context.now) {
+            return;
+        }
+        let service = listener.service;
+        let is_worker_full = self.connections.len() >= self.context.config.max_connections;
+        let active = self.context.counters(service).active.get() as usize;
+        let count = if is_worker_full {
+            self.connections.len()
+        } else {
+            active
+        };
+        let selected = self
+            .connections
+            .iter()
+            .filter(|connection| is_worker_full || connection.service == service);
+        let mut sources: HashMap<Source, usize> = HashMap::new();
+        for source in selected
+            .step_by(count.div_ceil(SAMPLED_SOURCES).max(1))
+            .filter_map(Connection::source)
+        {
+            *sources.entry(source).or_default() += 1;
+        }
+        let sampled: usize = sources.values().sum();
+        // Without a sample the other workers have all connections, and this report would replace
+        // theirs.
+        if sampled > 0 {
+            let main_source = sources
+                .into_iter()
+                .find(|(_, count)| 2 * count > sampled)
+                .map(|(source, _)| source);
+            self.context.report(ProxyReport::Full {
+                service: self.context.service_id(service),
+                main_source,
+            });
+        }
+    }
+
+    /// `has_waited` means that the client may have been in the queue for long.
+    fn accept_client(&mut self, index: usize, has_waited: bool) {
+        let listener = &mut self.listeners[index];
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let service = listener.service;
+        // Counted before the accept, because the other workers share the limit. Above it, the
+        // client stays in the kernel's queue.
+        if !self.context.add_connection(service) {
+            return;
+        }
+        let accepted = rustix::net::accept_with(&listener.socket, flags);
+        if accepted.is_err() {
+            self.context.remove_connection(service);
+        }
+        match accepted {
+            Ok(client) => {
+                let slot = self.connections.reserve();
+                let client = TcpStream::from(client);
+                let connection =
+                    Connection::accept(client, has_waited, service, slot, &mut self.context);
+                self.connections.fill(slot, connection);
+                self.apply(slot, Outcome::Wait);
+            }
+            Err(Errno::AGAIN) => listener.is_ready = false,
+            Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
+                self.pause_accepting();
+            }
+            // Errors of this one client's connection, which accept(2) passes on.
+            Err(
+                Errno::INTR
+                | Errno::CONNABORTED
+                | Errno::PROTO
+                | Errno::PERM
+                | Errno::NETDOWN
+                | Errno::NETUNREACH
+                | Errno::HOSTDOWN
+                | Errno::HOSTUNREACH
+                | Errno::OPNOTSUPP
+                | Errno::NOPROTOOPT
+                | Errno::NONET
+                | Errno::TIMEDOUT,
+            ) => {}
+            Err(error) => {
+                tracing::warn!(error = %io::Error::from(error), "a client could not be accepted");
+                self.pause_accepting();
+            }
+        }
+    }
+
+    fn pause_accepting(&mut self) {
+        self.accept_paused_until = Some(self.context.now + ACCEPT_PAUSE);
+        self.context.shared.accept_pauses.add(1);
+        self.context.shared.shortages.add(1);
+    }
+
+    fn read_inbox(&mut self) {
+        let mut inbox = match self.inbox.try_lock() {
+            Ok(inbox) => inbox,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            // The thread that holds the lock will wake this worker afterwards.
+            Err(TryLockError::WouldBlock) => return,
+        };
+        self.stop_at = inbox.stop_at;
+        let pools = inbox.pools.take();
+        let plan = inbox.plan.take();
+        let opened = std::mem::take(&mut inbox.opened);
+        let closed = std::mem::take(&mut inbox.closed);
+        let abandoned = std::mem::take(&mut inbox.abandoned);
+        let counts = std::mem::take(&mut inbox.counts);
+        let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
+        let pass_listeners_on = std::mem::take(&mut inbox.pass_listeners_on);
+        let copy_listeners_to = inbox.copy_listeners_to.take();
+        let cut_services = std::mem::take(&mut inbox.cut_services);
+        self.listings.append(&mut inbox.listings);
+        drop(inbox);
+        if !closed.is_empty() {
+            // Before the new pools apply, so that the last clients of a removed service still get a
+            // backend.
+            self.close_listeners(|listener| is_closed(&closed, listener.service, &listener.socket));
+        }
+        if let Some(pools) = pools {
+            let closed = self.context.set_pools(pools);
+            self.leave_backends(&closed);
+            if let Some(sessions) = &mut self.sessions {
+                sessions.follow_pools(&self.context);
+            }
+        }
+        if let Some(plan) = plan {
+            self.context.set_plan(plan);
+            for (service, socket) in opened {
+                if let Err(error) = self.add_listener(service, socket) {
+                    tracing::error!(%error, "a proxy worker could not register a listener");
+                }
+            }
+            for slot in 0..self.connections.slots() {
+                if let Some(connection) = self.connections.get_mut(slot) {
+                    connection.take_missing_permit(&self.context);
+                }
+                // Shorter timeouts may already have expired.
+                self.apply(slot, Outcome::Wait);
+            }
+        }
+        for (service, addresses) in abandoned {
+            if let Some(sessions) = &mut self.sessions {
+                sessions.end_all(CloseReason::Cut, &self.context, |session| {
+                    service.is_none_or(|service| service == session.service)
+                        && addresses.contains(&session.client.frontend.ip())
+                });
+            }
+            self.cut_connections(|connection| {
+                service.is_none_or(|service| service == connection.service)
+                    && connection.is_to(&addresses)
+            });
+        }
+        for service in cut_services {
+            if let Some(sessions) = &mut self.sessions {
+                sessions.end_all(CloseReason::Cut, &self.context, |session| {
+                    session.service == service
+                });
+            }
+            self.cut_connections(|connection| connection.service == service);
+        }
+        for (addresses, count) in counts {
+            let connections = self
+                .connections
+                .iter()
+                .filter(|connection| connection.is_to(&addresses))
+                .count();
+            let sessions = self
+                .sessions
+                .iter()
+                .flat_map(|sessions| sessions.iter())
+                .filter(|session| {
+                    session.lacks_answer()
+                        && session.is_recent(self.context.now)
+                        && addresses.contains(&session.client.frontend.ip())
+                });
+            // Nothing else sets it.
+            let _ = count.set((connections + sessions.count()) as u64);
+        }
+        self.listings
+            .retain_mut(|listing| listing.advance(&self.connections, &self.context));
+        if let Some(recipient) = copy_listeners_to {
+            // Fails if the recipient has given up.
+            let _ = self
+                .listeners
+                .iter()
+                .try_for_each(|listener| recipient.send(listener.socket.try_clone()));
+        }
+        if pass_listeners_on {
+            self.pass_listeners_on();
+        }
+        if close_all_listeners {
+            self.close_listeners(|_| true);
+        }
+    }
+
+    fn advance(&mut self, slot: usize) {
+        if let Some(connection) = self.connections.get_mut(slot) {
+            let outcome = connection.advance(slot, &mut self.context);
+            self.apply(slot, outcome);
+        }
+    }
+
+    fn advance_queued(&mut self, slot: usize) {
+        // The slot may have a new connection by now.
+        if let Some(connection) = self.connections.get_mut(slot)
+            && connection.is_queued
+        {
+            connection.is_queued = false;
+            self.advance(slot);
+        }
+    }
+
+    fn check_timeouts(&mut self) {
+        while let Some(slot) = self.timers.take_expired(self.context.now) {
+            if let Some(connection) = self.connections.get_mut(slot) {
+                let outcome = connection.check_timeouts(slot, &mut self.context);
+                self.apply(slot, outcome);
+            }
+        }
+    }
+
+    /// The clients that have waited longest come first.
+    fn retry_waiting_clients(&mut self, is_selected: impl Fn(&Connection) -> bool) {
+        let waiting = (0..self.connections.slots()).filter_map(|slot| {
+            let connection = self.connections.get(slot)?;
+            (connection.is_waiting() && is_selected(connection))
+                .then(|| (connection.accepted_at(), slot))
+        });
+        let mut waiting: Vec<(Time, usize)> = waiting.collect();
+        waiting.sort_unstable();
+        for (_, slot) in waiting {
+            if let Some(connection) = self.connections.get_mut(slot) {
+                let outcome = connection.connect_again(slot, &mut self.context);
+                self.apply(slot, outcome);
+            }
+        }
+    }
+
+    /// Acts on the outcome of a connection's turn and makes sure that its timer expires by its
+    /// deadline.
+    fn apply(&mut self, slot: usize, outcome: Outcome) {
+        let Some(connection) = self.connections.get_mut(slot) else {
+            return;
+        };
+        match outcome {
+            Outcome::Wait | Outcome::Continue => {
+                if let Some(deadline) = connection.deadline(&self.context) {
+                    self.timers.set(slot, deadline);
+                }
+                if outcome == Outcome::Continue && !connection.is_queued {
+                    connection.is_queued = true;
+                    self.queue.push_back(slot);
+                }
+            }
+            Outcome::Close(end) => {
+                self.timers.remove(slot);
+                if let Some(connection) = self.connections.remove(slot) {
+                    connection.close(end, &self.context);
+                }
+            }
+        }
+    }
+
+    /// Whether the worker is stopping and has no connections. Cuts them when the time is up.
+    fn has_stopped(&mut self) -> bool {
+        let Some(stop_at) = self.stop_at else {
+            return false;
+        };
+        if self.context.now >= stop_at {
+            self.cut_connections(|_| true);
+        }
+        self.connections.len() == 0
+    }
+
+    /// Ends the connections to backends that are down, or are replaced backups.
+    fn leave_backends(&mut self, closed: &[(ServiceIndex, SocketAddr)]) {
+        if closed.is_empty() {
+            return;
+        }
+        for slot in 0..self.connections.slots() {
+            if let Some(connection) = self
+                .connections
+                .get_mut(slot)
+                .filter(|connection| connection.is_at(closed, &self.context))
+            {
+                let outcome = connection.leave_backend(slot, &mut self.context);
+                self.apply(slot, outcome);
+            }
+        }
+    }
+
+    fn cut_connections(&mut self, is_selected: impl Fn(&Connection) -> bool) {
+        for slot in 0..self.connections.slots() {
+            if self
+                .connections
+                .get_mut(slot)
+                .is_some_and(|connection| is_selected(connection))
+            {
+                self.context.shared.cut.add(1);
+                self.apply(slot, Outcome::Close(CloseReason::Cut));
+            }
+        }
+    }
+}
+
+const EVENTS_PER_LOOP: usize = 1024;
+
+/// Clients accepted from one listener before the connections get their turn.
+const ACCEPTS_PER_TURN: usize = 64;
+
+/// How many connections `report_full` looks at. The address of each costs a system call.
+const SAMPLED_SOURCES: usize = 256;
+
+/// Time for connections to end and release file descriptors or memory.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Enough to empty the queue of a listener that is being closed.
+const FINAL_ACCEPT_ROUNDS: usize = 64;
+
+/// How often a worker looks for a free permit while clients wait for one.
+const PERMIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A worker wakes up at least this often. Its loop count then shows that it is not stuck.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
