@@ -71,6 +71,7 @@ pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, Damping};
 pub use self::services::{
-    Backend, CheckResult, Endpoint, Health, Pool, PoolTarget, Pools, Service,
+    Backend, CheckResult, Endpoint, EndpointId, EndpointState, Health, Pool, PoolTarget, Pools,
+    Service,
 };
 pub use self::vip::VipInstance;

@@ -160,7 +160,8 @@ impl Invariants {
             for (position, backend) in backends.iter().enumerate() {
                 let mut targets = pool.targets.iter().chain(&pool.fallback);
                 let gets_clients = targets.any(|target| target.backend == backend.id());
-                let is_closed = pool.closed.contains(&backend_address(position));
+                let is_closed =
+                    pool.closes(pool.state_of((backend_address(position), backend.id())));
                 let must_close =
                     backend.verdict() == Verdict::Down || has_writer && Some(position) > first;
                 if gets_clients != (has_writer && Some(position) == first)

@@ -15,7 +15,7 @@ mod tally;
 pub use self::backend::Backend;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
-pub use self::pool::{Pool, PoolTarget, Pools};
+pub use self::pool::{EndpointId, EndpointState, Pool, PoolTarget, Pools};
 pub(crate) use self::set::Services;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -31,14 +31,9 @@ pub struct Pool {
     pub has_unchecked: bool,
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
-    /// Open connections to these addresses are closed: the backend is down, or it is a backup and
-    /// an earlier backend has returned.
-    pub closed: Vec<SocketAddr>,
-    /// The addresses at which UDP sessions may stay. That excludes addresses that are down or in
-    /// maintenance, and ejected ones while another one is usable.
-    pub alive: Vec<SocketAddr>,
-    /// Open connections are also closed when their address leaves `alive`. After a reload or a
-    /// lookup has removed an address, no health check would notice that it is down.
+    /// The state of each address of each backend, for the connections that it has already.
+    pub endpoints: BTreeMap<EndpointId, EndpointState>,
+    /// TCP connections to a lost endpoint are closed: `when_backend_down = "close"`.
     pub closes_lost: bool,
     /// How long the health checks may need to mark the backends in use as down, so that another one
     /// replaces them. The proxy retries a client's connection for that long. Zero if there is no
@@ -46,7 +41,47 @@ pub struct Pool {
     pub verdict_time: Duration,
 }
 
+/// One address of one backend. Several backends of a service can have the same address, for example
+/// a database server as a replica and as the primary.
+pub type EndpointId = (SocketAddr, BackendId);
+
+/// What becomes of the open connections of an endpoint. The best case comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EndpointState {
+    /// Connections and UDP sessions stay.
+    Alive,
+    /// The endpoint is down, in maintenance or removed. UDP sessions leave it, and TCP connections
+    /// are closed with [`Pool::closes_lost`].
+    Lost,
+    /// The endpoint is a backup, and an earlier backend has returned. Its connections are closed.
+    Replaced,
+}
+
 impl Pool {
+    /// The state of the endpoint that a connection uses. A reload can rename a backend, so an
+    /// unknown one has the best state of the backends at its address.
+    pub fn state_of(&self, endpoint: EndpointId) -> EndpointState {
+        let known = self.endpoints.get(&endpoint).copied();
+        known.unwrap_or_else(|| self.state_at(endpoint.0))
+    }
+
+    /// The best state of the backends at `address`. `Lost` if there is none, because no health
+    /// check would notice that the server is down.
+    pub fn state_at(&self, address: SocketAddr) -> EndpointState {
+        let backends = (address, BackendId(0))..=(address, BackendId(u64::MAX));
+        let states = self.endpoints.range(backends).map(|(_, state)| *state);
+        states.min().unwrap_or(EndpointState::Lost)
+    }
+
+    /// Whether the TCP connections of an endpoint in this state are closed.
+    pub fn closes(&self, state: EndpointState) -> bool {
+        match state {
+            EndpointState::Alive => false,
+            EndpointState::Lost => self.closes_lost,
+            EndpointState::Replaced => true,
+        }
+    }
+
     /// The backends that a new client may be sent to. With `balance = "first"`, the list ends with
     /// the first backend that has no connection limit.
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
@@ -92,6 +127,11 @@ impl PoolTarget {
             is_unchecked: false,
         }
     }
+
+    /// The backend and its address.
+    pub fn endpoint(&self) -> EndpointId {
+        (self.address, self.backend)
+    }
 }
 
 impl Service {
@@ -121,28 +161,12 @@ impl Service {
         let in_use = || chosen.targets.iter().chain(&chosen.fallback);
         let has_returned =
             settings.closes_when_backend_returns && in_use().any(|target| !target.is_unchecked);
-        let replaced = groups
-            .flatten()
-            .filter(|_| has_returned)
-            .flat_map(Backend::endpoints);
-        // One server can be configured both as a backup and as another backend, with different
-        // checks. Don't close its connections while it is in use.
-        let replaced = replaced
-            .filter_map(Endpoint::address)
-            .filter(|address| in_use().all(|target| target.address != *address));
+        let later = groups.flatten().map(Backend::id);
+        let replaced: BTreeSet<_> = later.filter(|_| has_returned).collect();
         let backends = || self.backends().iter();
-        let closing = backends().filter(|_| settings.closes_when_backend_down);
-        let down = closing.flat_map(|backend| {
-            let is_in_maintenance = backend.admin() == AdminState::Maint;
-            backend
-                .endpoints()
-                .iter()
-                .filter(move |endpoint| is_in_maintenance || endpoint.verdict() == Verdict::Down)
-        });
         let mut ready = backends()
             .filter(|backend| backend.admin() == AdminState::Ready)
             .peekable();
-        let checked = backends().filter(|backend| backend.admin() != AdminState::Maint);
         // When a UDP backend's port is closed, only one session per second gets the ICMP error,
         // which ejects the address. So the other sessions leave an ejected address too, if there is
         // another one.
@@ -150,19 +174,27 @@ impl Service {
             |endpoint: &Endpoint| endpoint.verdict() == Verdict::Up && !endpoint.is_reached();
         let leaves_ejected =
             settings.is_udp && !balance.waits_for_verdict() && !chosen.targets.is_empty();
-        let is_lost = |endpoint: &Endpoint| {
-            endpoint.verdict() == Verdict::Down || leaves_ejected && is_ejected(endpoint)
-        };
-        let alive = checked
-            .flat_map(Backend::endpoints)
-            .filter(|endpoint| !is_lost(endpoint));
+        let mut endpoints = BTreeMap::new();
+        for backend in backends() {
+            for endpoint in backend.endpoints() {
+                let is_lost = backend.admin() == AdminState::Maint
+                    || endpoint.verdict() == Verdict::Down
+                    || leaves_ejected && is_ejected(endpoint);
+                let state = match (is_lost, replaced.contains(&backend.id())) {
+                    (false, false) => EndpointState::Alive,
+                    (true, false) => EndpointState::Lost,
+                    (_, true) => EndpointState::Replaced,
+                };
+                let id = endpoint.address().map(|address| (address, backend.id()));
+                endpoints.extend(id.zip(Some(state)));
+            }
+        }
         Pool {
             balance,
             verdict_time: self.verdict_time(&chosen),
-            alive: alive.filter_map(Endpoint::address).collect(),
+            endpoints,
             is_down: ready.peek().is_some()
                 && ready.all(|backend| backend.verdict() == Verdict::Down),
-            closed: down.filter_map(Endpoint::address).chain(replaced).collect(),
             closes_lost: settings.closes_when_backend_down,
             ..chosen
         }

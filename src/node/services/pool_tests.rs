@@ -136,6 +136,54 @@ fn with_first_an_ejected_backend_keeps_its_place() {
     assert_eq!(offered(&core, &config), [2, 3].map(address));
 }
 
+/// The addresses of the endpoints whose connections are closed.
+fn closed_addresses(core: &Core) -> Vec<SocketAddr> {
+    let pool = core.pools().into_values().next().expect("a service");
+    let closed = pool
+        .endpoints
+        .iter()
+        .filter(|(_, state)| pool.closes(**state));
+    closed.map(|((address, _), _)| *address).collect()
+}
+
+#[test]
+fn two_backends_at_one_address_have_their_own_connections() {
+    for (results, expected) in [
+        ([true, false], [false, true]),
+        ([false, true], [true, false]),
+        ([true, true], [false, true]),
+    ] {
+        let (config, _, mut core) = example::started(
+            "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'db'\nlisten = ['127.0.0.1:80']\n\
+             when_backend_down = 'close'\nwhen_backend_returns = 'close'\n\
+             backend = [{ name = 'replica', address = '192.0.2.1:80' }, \
+             { name = 'primary', address = '192.0.2.1:80', backup = true, check = { port = 81 } }]",
+        );
+        let backends = [0, 1].map(|index| config.services[0].backends[index].id);
+        for (backend, success) in backends.into_iter().zip(results) {
+            let address = Some(address(1));
+            let failure = (!success).then_some(chinthe_core::CheckFailure::Refused);
+            core.handle(
+                Input::HealthChecked {
+                    backend,
+                    address,
+                    failure,
+                },
+                Time::ZERO,
+            );
+        }
+        let pool = &core.pools()[&config.services[0].id];
+        let closes = |host, backend| pool.closes(pool.state_of((address(host), backend)));
+        assert_eq!(backends.map(|backend| closes(1, backend)), expected);
+        let removed = chinthe_core::BackendId(1);
+        assert!(
+            !closes(1, removed),
+            "a renamed backend keeps its connections"
+        );
+        assert!(closes(2, removed), "no check watches a removed server");
+    }
+}
+
 #[test]
 fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it() {
     for (option, closed) in [("keep", vec![]), ("close", vec![address(1)])] {
@@ -157,12 +205,7 @@ fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it()
                 Time::ZERO,
             );
         }
-        let pools = core.pools();
-        assert_eq!(
-            pools.into_values().next().map(|pool| pool.closed),
-            Some(closed),
-            "{option}"
-        );
+        assert_eq!(closed_addresses(&core), closed, "{option}");
     }
 }
 
@@ -192,13 +235,8 @@ fn connections_to_a_backup_are_closed_when_a_backend_before_it_returns() {
             },
             Time::ZERO,
         );
-        let found: Vec<_> = core
-            .pools()
-            .into_values()
-            .flat_map(|pool| pool.closed)
-            .collect();
         assert_eq!(
-            found,
+            closed_addresses(&core),
             closed.iter().copied().map(address).collect::<Vec<_>>(),
             "{host} {success}"
         );

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Purpose;
 use crate::setup::validation::Running;
-use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_core::{BackendId, EndpointId, ServiceId, Time};
 use chinthe_privileged::guard::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_for};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
@@ -57,9 +57,12 @@ pub(crate) enum Message {
     },
     /// The open connections of an old daemon, counted by service and backend.
     Connections(Vec<(ServiceId, BackendId, u64)>),
-    /// For an old daemon: close the connections to these backends, which are down or replaced. Each
-    /// entry is a service and a backend's address.
+    /// For an old daemon: close a service's connections to these addresses, at which all its
+    /// backends are down or replaced.
     Close(Vec<(ServiceId, SocketAddr)>),
+    /// For an old daemon: close the connections of these backends, although another backend at the
+    /// same address keeps its own. Version 0.4.0 ignores this message.
+    CloseEndpoints(Vec<(ServiceId, EndpointId)>),
     /// For an old daemon: the backend addresses of each service that are neither down nor removed.
     Alive(Vec<(ServiceId, Vec<SocketAddr>)>),
     /// For an old daemon: cut the connections through these addresses, which this machine no longer

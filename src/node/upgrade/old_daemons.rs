@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::{Link, Message, Purpose, Sockets};
 use chinthe_config::Service;
-use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_core::{BackendId, EndpointId, EndpointState, ServiceId, Time};
 use chinthe_privileged::guard::{Guard, clock};
 use chinthe_proxy::{Forwarded, OpenConnection, Pools, Proxy};
 
@@ -100,19 +100,32 @@ impl OldDaemons {
     /// Sends the state of the backends to the old daemons, so that they apply `when_backend_down`
     /// and `when_backend_returns` to their connections.
     pub(crate) fn set_pools(&self, pools: &Pools) {
-        let closed = pools
-            .iter()
-            .flat_map(|(id, pool)| pool.closed.iter().map(|address| (*id, *address)));
-        self.send(&Message::Close(closed.collect()));
+        if self.daemons.is_empty() {
+            return;
+        }
+        let mut alive = Vec::new();
+        let mut closed_addresses = Vec::new();
+        let mut closed_endpoints = Vec::new();
+        for (&service, pool) in pools {
+            let mut addresses = Vec::new();
+            for (&endpoint @ (address, _), &state) in &pool.endpoints {
+                addresses.extend((state != EndpointState::Lost).then_some(address));
+                if pool.closes(pool.state_at(address)) {
+                    closed_addresses.push((service, address));
+                } else if pool.closes(state) {
+                    closed_endpoints.push((service, endpoint));
+                }
+            }
+            alive.push((service, addresses));
+        }
         // Don't send the live addresses while a backend is unchecked. Its name may not be resolved
         // yet, so its connections would be closed by mistake.
-        if !self.daemons.is_empty() && !pools.values().any(|pool| pool.has_unchecked) {
-            self.send(&Message::Alive(
-                pools
-                    .iter()
-                    .map(|(id, pool)| (*id, pool.alive.clone()))
-                    .collect(),
-            ));
+        if !pools.values().any(|pool| pool.has_unchecked) {
+            self.send(&Message::Alive(alive));
+        }
+        self.send(&Message::Close(closed_addresses));
+        if !closed_endpoints.is_empty() {
+            self.send(&Message::CloseEndpoints(closed_endpoints));
         }
     }
 
@@ -208,28 +221,47 @@ impl Replaced {
                     write_list(proxy.list_connections(service), socket.into());
                 }
                 Ok((Message::Close(closed), _)) => {
-                    for (id, pool) in &mut self.pools {
-                        let of_service = closed.iter().filter(|(service, _)| service == id);
-                        pool.closed = of_service.map(|(_, address)| *address).collect();
-                    }
-                    proxy.set_pools(self.pools.clone());
+                    self.set_state(proxy, EndpointState::Replaced, |service, (address, _)| {
+                        closed.contains(&(service, address))
+                    });
+                }
+                Ok((Message::CloseEndpoints(closed), _)) => {
+                    self.set_state(proxy, EndpointState::Replaced, |service, endpoint| {
+                        closed.contains(&(service, endpoint))
+                    });
                 }
                 Ok((Message::Alive(alive), _)) => {
-                    for (id, pool) in self.pools.iter_mut().filter(|(_, pool)| pool.closes_lost) {
+                    self.set_state(proxy, EndpointState::Lost, |id, (address, _)| {
                         // If the running daemon doesn't have this service, a reload may have
                         // renamed it. Then the live backends of all services count.
-                        let is_gone = alive.iter().all(|(service, _)| service != id);
-                        let lists = alive.iter().filter(|(service, _)| is_gone || service == id);
-                        pool.alive = lists
-                            .flat_map(|(_, addresses)| addresses.iter().copied())
-                            .collect();
-                    }
-                    proxy.set_pools(self.pools.clone());
+                        let is_gone = alive.iter().all(|(service, _)| *service != id);
+                        let mut lists = alive
+                            .iter()
+                            .filter(|(service, _)| is_gone || *service == id);
+                        !lists.any(|(_, addresses)| addresses.contains(&address))
+                    });
                 }
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => return Err(error),
                 Ok(_) | Err(_) => {}
             }
         }
+    }
+
+    /// Gives the selected endpoints a new state, if that closes their connections.
+    fn set_state(
+        &mut self,
+        proxy: &Proxy,
+        new: EndpointState,
+        is_selected: impl Fn(ServiceId, EndpointId) -> bool,
+    ) {
+        for (service, pool) in self.pools.iter_mut().filter(|(_, pool)| pool.closes(new)) {
+            for (endpoint, state) in &mut pool.endpoints {
+                if is_selected(*service, *endpoint) {
+                    *state = new;
+                }
+            }
+        }
+        proxy.set_pools(self.pools.clone());
     }
 }
 

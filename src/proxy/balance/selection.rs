@@ -9,7 +9,7 @@ use super::cycle;
 use crate::limits::load::{BackendPermit, Load};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
-use chinthe_core::{BackendId, Balance, Pool, PoolTarget, Time};
+use chinthe_core::{Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
 use chinthe_wire::to_ipv6;
 
 /// The addresses of a pool in the order in which they get connections in turn. After the last one,
@@ -25,8 +25,8 @@ fn cycle_of(pool: &Pool) -> Vec<usize> {
     cycle::cycle(&weights)
 }
 
-fn is_tried(target: &PoolTarget, tried: &[Tried]) -> bool {
-    tried.contains(&(target.backend, target.address))
+fn is_tried(target: &PoolTarget, tried: &[EndpointId]) -> bool {
+    tried.contains(&target.endpoint())
 }
 
 /// The [`Pools`] as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
@@ -40,26 +40,14 @@ pub(crate) struct PoolTable {
 
 #[derive(Debug, Default)]
 pub(crate) struct BalancedPool {
-    balance: Balance,
+    pool: Pool,
     /// The pool's `targets`, and then its `fallback`.
     targets: Vec<(PoolTarget, Arc<Load>)>,
-    /// How many of the targets are from `fallback`.
-    fallback: usize,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
-    has_unchecked: bool,
-    is_down: bool,
-    closed: Vec<SocketAddr>,
-    alive: Vec<SocketAddr>,
-    closes_lost: bool,
-    verdict_time: Duration,
     /// Since when the service has had neither a target nor an unchecked backend.
     pub(crate) unserved_since: Option<Time>,
 }
-
-/// What a connection has tried: an address of a backend. The backend's other addresses can still
-/// serve it.
-type Tried = (BackendId, SocketAddr);
 
 /// What the choice of a backend depends on.
 #[derive(Debug, Clone, Copy)]
@@ -96,21 +84,21 @@ impl PoolTable {
     pub(crate) fn is_down(&self, service: ServiceIndex) -> bool {
         self.services
             .get(service.position())
-            .is_some_and(|service| service.is_down)
+            .is_some_and(|service| service.pool.is_down)
     }
 
     /// See [`Pool::verdict_time`].
     pub(crate) fn verdict_time(&self, service: ServiceIndex) -> Duration {
         self.services
             .get(service.position())
-            .map_or(Duration::ZERO, |service| service.verdict_time)
+            .map_or(Duration::ZERO, |service| service.pool.verdict_time)
     }
 
     /// Whether a backend of the service has not been checked yet.
     pub(crate) fn has_unchecked(&self, service: ServiceIndex) -> bool {
         self.services
             .get(service.position())
-            .is_some_and(|service| service.has_unchecked)
+            .is_some_and(|service| service.pool.has_unchecked)
     }
 
     /// Whether the service has targets that take turns.
@@ -120,30 +108,40 @@ impl PoolTable {
             .is_some_and(|service| !service.cycle.is_empty())
     }
 
-    /// Why UDP sessions can't stay at this address. `None` if they can.
+    /// Why UDP sessions can't stay at this endpoint. `None` if they can.
     pub(crate) fn reason_to_leave(
         &self,
         service: ServiceIndex,
-        address: SocketAddr,
+        endpoint: EndpointId,
     ) -> Option<CloseReason> {
         match self
             .services
-            .get(service.position())
-            .filter(|service| service.alive.contains(&address))
+            .get(service.position())?
+            .pool
+            .state_of(endpoint)
         {
-            Some(service) => service
-                .closed
-                .contains(&address)
-                .then_some(CloseReason::BackendReturned),
-            None => Some(CloseReason::BackendDown),
+            EndpointState::Alive => None,
+            EndpointState::Lost => Some(CloseReason::BackendDown),
+            EndpointState::Replaced => Some(CloseReason::BackendReturned),
         }
+    }
+
+    /// Why TCP connections can't stay at this endpoint. `None` if they can.
+    pub(crate) fn reason_to_close(
+        &self,
+        service: ServiceIndex,
+        endpoint: EndpointId,
+    ) -> Option<CloseReason> {
+        let pool = &self.services.get(service.position())?.pool;
+        let reason = self.reason_to_leave(service, endpoint);
+        reason.filter(|_| pool.closes(pool.state_of(endpoint)))
     }
 
     /// Whether the choice of a backend depends on the client's address.
     pub(crate) fn needs_address(&self, service: ServiceIndex) -> bool {
         self.services
             .get(service.position())
-            .is_some_and(|service| service.balance.needs_client_address())
+            .is_some_and(|service| service.pool.balance.needs_client_address())
     }
 
     /// Whether a backend with a limit may have another connection.
@@ -171,24 +169,15 @@ impl PoolTable {
         !service.targets.is_empty() && service.targets.iter().all(is_full)
     }
 
-    /// The addresses that this table closes, and `before` does not.
-    pub(crate) fn closed_since(&self, before: &Self) -> Vec<(ServiceIndex, SocketAddr)> {
-        let mut closed = Vec::new();
-        for (index, (service, before)) in self.services.iter().zip(&before.services).enumerate() {
-            let new = service
-                .closed
-                .iter()
-                .filter(|address| !before.closed.contains(address));
-            let lost = before
-                .alive
-                .iter()
-                .filter(|address| service.closes_lost && !service.alive.contains(address));
-            closed.extend(
-                new.chain(lost)
-                    .map(|address| (ServiceIndex::at(index), *address)),
-            );
-        }
-        closed
+    /// Whether this table may close other connections than `before`.
+    pub(crate) fn has_other_endpoints(&self, before: &Self) -> bool {
+        self.services
+            .iter()
+            .zip(&before.services)
+            .any(|(new, old)| {
+                new.pool.endpoints != old.pool.endpoints
+                    || new.pool.closes_lost != old.pool.closes_lost
+            })
     }
 
     /// Chooses a target that is not in `tried`, and counts a connection to it.
@@ -196,11 +185,11 @@ impl PoolTable {
         &self,
         service: ServiceIndex,
         client: Client,
-        tried: &[Tried],
+        tried: &[EndpointId],
     ) -> Option<(PoolTarget, BackendPermit)> {
         let service = self.services.get(service.position())?;
         // The usual case takes a few instructions.
-        if service.balance.follows_cycle()
+        if service.pool.balance.follows_cycle()
             && !self.has_limits
             && tried.is_empty()
             && let Some(turn) = client.turn.checked_rem(service.cycle.len())
@@ -215,7 +204,7 @@ impl PoolTable {
             // Other workers choose at the same time. If the number of connections matters, it must
             // still be the same.
             let matters =
-                target.max_connections.is_some() || service.balance.compares_connections();
+                target.max_connections.is_some() || service.pool.balance.compares_connections();
             if !matters {
                 load.add_one();
             } else if !load.add_one_to(open) {
@@ -225,7 +214,7 @@ impl PoolTable {
         }
     }
 
-    fn has_another(&self, service: ServiceIndex, client: Client, tried: &[Tried]) -> bool {
+    fn has_another(&self, service: ServiceIndex, client: Client, tried: &[EndpointId]) -> bool {
         self.services
             .get(service.position())
             .is_some_and(|service| service.choose(client, tried).is_some())
@@ -242,24 +231,16 @@ struct Choice {
 impl BalancedPool {
     /// Whether the service has neither a target nor an unchecked backend.
     pub(crate) fn is_unserved(&self) -> bool {
-        self.cycle.is_empty() && !self.has_unchecked
+        self.cycle.is_empty() && !self.pool.has_unchecked
     }
 
     pub(crate) fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<Load>) -> Self {
-        let cycle = cycle_of(&pool);
         let targets = pool.targets.iter().chain(&pool.fallback);
         Self {
-            balance: pool.balance,
             targets: targets.map(|target| (*target, load_of(target))).collect(),
-            fallback: pool.fallback.len(),
-            cycle,
-            has_unchecked: pool.has_unchecked,
-            is_down: pool.is_down,
-            closed: pool.closed,
-            alive: pool.alive,
-            closes_lost: pool.closes_lost,
-            verdict_time: pool.verdict_time,
+            cycle: cycle_of(&pool),
             unserved_since: None,
+            pool,
         }
     }
 
@@ -267,8 +248,8 @@ impl BalancedPool {
     ///
     /// A retry does not take a turn. Until the core has ejected a dead backend, the next one in the
     /// cycle gets its share.
-    fn choose(&self, client: Client, tried: &[Tried]) -> Option<Choice> {
-        let main = self.targets.len() - self.fallback;
+    fn choose(&self, client: Client, tried: &[EndpointId]) -> Option<Choice> {
+        let main = self.pool.targets.len();
         let usable = |index: usize| {
             let (target, load) = &self.targets[index];
             let open = load.open();
@@ -285,7 +266,7 @@ impl BalancedPool {
                 .find_map(|index| usable(*index))
         };
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
-        let chosen = match (self.balance, client.address) {
+        let chosen = match (self.pool.balance, client.address) {
             (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
             (Balance::First, _) => {
                 // A failed attempt leads to no later backend. Only the health checks and the limits
@@ -364,9 +345,9 @@ pub(crate) struct BackendSelection {
     service: ServiceIndex,
     client: Client,
     /// Nearly always empty, and then without an allocation.
-    tried: Vec<Tried>,
+    tried: Vec<EndpointId>,
     /// Those in `tried` that were only slow. They get a second chance after all others have failed.
-    slow: Vec<Tried>,
+    slow: Vec<EndpointId>,
     is_second_chance: bool,
 }
 
@@ -410,7 +391,7 @@ impl BackendSelection {
         let Some(service) = pools.services.get(self.service.position()) else {
             return false;
         };
-        let retries_own = service.balance.waits_for_verdict() && self.is_retry();
+        let retries_own = service.pool.balance.waits_for_verdict() && self.is_retry();
         !retries_own
             && service
                 .targets
@@ -420,7 +401,7 @@ impl BackendSelection {
 
     /// Excludes a target to which the connect failed.
     pub(crate) fn exclude(&mut self, target: PoolTarget) {
-        self.tried.push((target.backend, target.address));
+        self.tried.push(target.endpoint());
     }
 
     /// Makes the excluded targets possible again.
@@ -434,7 +415,7 @@ impl BackendSelection {
         self.exclude(target);
         let has_another = pools.has_another(self.service, self.client, &self.tried);
         if has_another {
-            self.slow.push((target.backend, target.address));
+            self.slow.push(target.endpoint());
         } else {
             self.tried.pop();
         }
@@ -457,6 +438,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+    use chinthe_core::BackendId;
 
     const SERVICE: ServiceIndex = ServiceIndex::at(0);
 
@@ -515,23 +497,6 @@ mod tests {
     #[test]
     fn a_service_without_targets_uses_its_fallback() {
         assert_eq!(attempts(&pool_table(vec![], vec![target(3, 0)]), 17), [3]);
-    }
-
-    #[test]
-    fn connections_to_a_removed_address_are_closed_if_the_pool_asks_for_it() {
-        let [kept, removed] = [80, 81].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-        let before = table(Pool {
-            alive: vec![kept, removed],
-            ..Pool::default()
-        });
-        for (closes_lost, expected) in [(false, vec![]), (true, vec![(SERVICE, removed)])] {
-            let after = table(Pool {
-                alive: vec![kept],
-                closes_lost,
-                ..Pool::default()
-            });
-            assert_eq!(after.closed_since(&before), expected);
-        }
     }
 
     #[test]

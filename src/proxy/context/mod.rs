@@ -25,7 +25,7 @@ use crate::model::source::{Source, SourceLimits};
 use crate::socket::connect::ConnectTime;
 use crate::socket::flow::TransferBuffers;
 use chinthe_config::{self as config, IpNet, Timeouts};
-use chinthe_core::{BackendId, PoolTarget, ServiceId, Time};
+use chinthe_core::{BackendId, EndpointId, PoolTarget, ServiceId, Time};
 
 pub(crate) struct WorkerContext {
     pub(crate) registry: Registry,
@@ -40,7 +40,7 @@ pub(crate) struct WorkerContext {
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
     /// Emptied when plan or pools change.
-    target_counters: BTreeMap<(BackendId, SocketAddr), Arc<TargetCounters>>,
+    target_counters: BTreeMap<EndpointId, Arc<TargetCounters>>,
     /// Addresses of backends to which a socket can't connect itself. Emptied when the pools change.
     pub(crate) remote_addresses: BTreeSet<IpAddr>,
     pub(crate) buffers: TransferBuffers,
@@ -79,15 +79,12 @@ impl WorkerContext {
         }
     }
 
-    /// Returns the addresses to which connections end now.
-    pub(crate) fn set_pools(&mut self, pools: Arc<PoolTable>) -> Vec<(ServiceIndex, SocketAddr)> {
-        let closed = pools.closed_since(&self.pools);
+    pub(crate) fn set_pools(&mut self, pools: Arc<PoolTable>) {
         self.pools = pools;
         self.remote_addresses.clear();
         self.target_counters.clear();
         self.pools_version += 1;
         self.retry_waiting |= self.plan.counters.has_waiting_clients();
-        closed
     }
 
     pub(crate) fn set_plan(&mut self, plan: WorkerPlan) {
@@ -312,7 +309,7 @@ impl WorkerContext {
         let load = permit.keep();
         let counters = self
             .target_counters
-            .entry((target.backend, target.address))
+            .entry(target.endpoint())
             .or_insert_with(|| {
                 let backend = self
                     .plan
@@ -321,7 +318,7 @@ impl WorkerContext {
                     .cloned()
                     .unwrap_or_default();
                 Arc::new(TargetCounters {
-                    id: target.backend,
+                    endpoint: target.endpoint(),
                     backend,
                     load,
                 })

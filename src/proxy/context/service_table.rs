@@ -2,7 +2,6 @@
 //! turns and sources.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -12,7 +11,7 @@ use crate::limits::load::Load;
 use crate::limits::sources::SourceCounts;
 use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex, ServicePlan};
-use chinthe_core::{BackendId, PoolTarget, Pools, ServiceId, Time};
+use chinthe_core::{EndpointId, PoolTarget, Pools, ServiceId, Time};
 
 /// All services since the start of the process.
 ///
@@ -24,7 +23,7 @@ pub(crate) struct ServiceTable {
     shared: Vec<Arc<SharedCounts>>,
     sources: Vec<Arc<SourceCounts>>,
     /// The open connections to each address of a backend, also to removed ones.
-    loads: BTreeMap<(BackendId, SocketAddr), Arc<Load>>,
+    loads: BTreeMap<EndpointId, Arc<Load>>,
     /// Since when each service has had neither a usable nor an unchecked backend.
     unserved_since: Vec<Option<Time>>,
     /// One entry per worker.
@@ -115,11 +114,7 @@ impl ServiceTable {
     }
 
     fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
-        Arc::clone(
-            self.loads
-                .entry((target.backend, target.address))
-                .or_default(),
-        )
+        Arc::clone(self.loads.entry(target.endpoint()).or_default())
     }
 
     /// Removes the loads that neither pools nor connections refer to. The addresses of a name can

@@ -15,7 +15,7 @@ use crate::limits::load::Load;
 use crate::model::ending::{Ending, Reply};
 use crate::model::plan::{ServiceIndex, ServicePlan};
 use crate::model::report::{ConnectFailure, Rejection};
-use chinthe_core::{BackendId, ServiceId};
+use chinthe_core::{BackendId, EndpointId, ServiceId};
 
 /// One worker's counters. A new plan gets a new set that shares the counters of all services and
 /// backends that stay.
@@ -61,7 +61,7 @@ pub(crate) struct WorkerBackendCounters {
 /// keeps each of them small.
 #[derive(Debug)]
 pub(crate) struct TargetCounters {
-    pub(crate) id: BackendId,
+    pub(crate) endpoint: EndpointId,
     pub(crate) backend: Arc<WorkerBackendCounters>,
     /// The open connections over all workers.
     pub(crate) load: Arc<Load>,

@@ -436,45 +436,26 @@ impl Connection {
             .is_ok_and(|address| addresses.contains(&address.ip()))
     }
 
-    /// Whether the connection's backend has one of these addresses.
-    pub(crate) fn is_at(
-        &self,
-        addresses: &[(ServiceIndex, SocketAddr)],
-        context: &WorkerContext,
-    ) -> bool {
-        let address = match &self.stage {
-            Stage::Connecting(connecting) => connecting
-                .attempt
-                .as_ref()
-                .map(|attempt| attempt.target.address),
-            Stage::Accepted | Stage::Waiting { .. } => None,
-            Stage::Relaying(relay) => relay.backend_address(),
-        };
-        let Some(own) = address else { return false };
-        let is_own = |other: SocketAddr| {
-            other == own || context.keeps_port(self.service) && other.ip() == own.ip()
-        };
-        addresses
-            .iter()
-            .any(|(service, address)| *service == self.service && is_own(*address))
-    }
-
     /// Ends the connection to a backend that the pools close. A client that is not connected to it
     /// yet gets another one.
-    pub(crate) fn leave_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        let Stage::Connecting(connecting) = &mut self.stage else {
-            let Stage::Relaying(relay) = &self.stage else {
-                return Outcome::Wait;
-            };
-            let end = relay
-                .backend_address()
-                .and_then(|at| context.pools.reason_to_leave(self.service, at));
-            return Outcome::Close(end.unwrap_or(CloseReason::BackendDown));
-        };
-        if let Some(attempt) = connecting.attempt.take() {
-            attempt.abandon();
+    pub(crate) fn follow_pools(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let reason_to_close = |endpoint| context.pools.reason_to_close(self.service, endpoint);
+        match &mut self.stage {
+            Stage::Relaying(relay) => {
+                reason_to_close(relay.endpoint()).map_or(Outcome::Wait, Outcome::Close)
+            }
+            Stage::Connecting(connecting) => {
+                let ends = |attempt: &mut ConnectAttempt| {
+                    reason_to_close(attempt.target.endpoint()).is_some()
+                };
+                let Some(attempt) = connecting.attempt.take_if(ends) else {
+                    return Outcome::Wait;
+                };
+                attempt.abandon();
+                self.connect(slot, context)
+            }
+            Stage::Accepted | Stage::Waiting { .. } => Outcome::Wait,
         }
-        self.connect(slot, context)
     }
 
     /// Closes both sides and updates the counters.
@@ -529,7 +510,7 @@ impl Connection {
         let backend = match &self.stage {
             Stage::Relaying(relay) => relay
                 .backend_address()
-                .map(|address| (relay.backend_id(), address)),
+                .map(|address| (relay.endpoint().1, address)),
             Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => None,
         };
         Some(OpenConnection {

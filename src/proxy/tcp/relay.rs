@@ -11,7 +11,7 @@ use crate::model::record::{Bytes, CloseReason};
 use crate::socket::flow::{Flow, Progress};
 use crate::socket::side::Side;
 use chinthe_config::Timeouts;
-use chinthe_core::{BackendId, Time};
+use chinthe_core::{EndpointId, Time};
 
 /// The backend's side of a connection, and the data in both directions.
 #[derive(Debug)]
@@ -43,8 +43,8 @@ impl Relay {
         self.backend.socket().peer_addr().ok()
     }
 
-    pub(crate) fn backend_id(&self) -> BackendId {
-        self.counters.id
+    pub(crate) fn endpoint(&self) -> EndpointId {
+        self.counters.endpoint
     }
 
     pub(crate) fn last_activity(&self) -> Time {

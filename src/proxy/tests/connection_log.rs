@@ -137,7 +137,7 @@ fn a_connection_that_is_cut_has_a_record() {
     let mut client = service.connect();
     exchange_byte(&mut client);
     service.set_pool(&Pool {
-        closed: vec![echo.address],
+        closes_lost: true,
         ..Pool::default()
     });
     assert_eq!(record(&service).end, CloseReason::BackendDown);

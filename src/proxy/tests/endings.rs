@@ -15,6 +15,7 @@ use super::harness::{
 };
 use crate::{Bytes, Ending, Pool, Rejection};
 use chinthe_config::Timeouts;
+use chinthe_core::{BackendId, EndpointState};
 
 const SHORT: Duration = Duration::from_millis(150);
 
@@ -301,7 +302,8 @@ fn connections_to_a_closed_backend_end_and_others_continue() {
     exchange_byte(&mut to_second);
     let pool = Pool {
         targets: targets(&[(first.address, 1), (second.address, 1)]).split_off(1),
-        closed: vec![first.address],
+        endpoints: [((second.address, BackendId(1)), EndpointState::Alive)].into(),
+        closes_lost: true,
         ..Pool::default()
     };
     service.set_pool(&pool);
@@ -320,7 +322,7 @@ fn a_client_that_is_connecting_to_a_closed_backend_gets_another_one() {
     let targets = targets(&[(silent.address, 1), (alive.address, 1)]).split_off(1);
     service.set_pool(&Pool {
         targets,
-        closed: vec![silent.address],
+        closes_lost: true,
         ..Pool::default()
     });
     assert_eq!(read_to_end(&mut client), "alive");

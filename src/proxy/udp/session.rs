@@ -301,7 +301,7 @@ impl Session {
     pub(crate) fn reason_to_leave(&self, context: &WorkerContext) -> Option<CloseReason> {
         context
             .pools
-            .reason_to_leave(self.service, self.backend.target.address)
+            .reason_to_leave(self.service, self.backend.target.endpoint())
     }
 
     /// Updates the counters and the log.

@@ -6,7 +6,7 @@ mod timers;
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::Duration;
@@ -511,8 +511,11 @@ impl Worker {
             self.close_listeners(|listener| is_closed(&closed, listener.service, &listener.socket));
         }
         if let Some(pools) = pools {
-            let closed = self.context.set_pools(pools);
-            self.leave_backends(&closed);
+            let has_other_endpoints = pools.has_other_endpoints(&self.context.pools);
+            self.context.set_pools(pools);
+            if has_other_endpoints {
+                self.follow_pools();
+            }
             if let Some(sessions) = &mut self.sessions {
                 sessions.follow_pools(&self.context);
             }
@@ -666,18 +669,11 @@ impl Worker {
         self.connections.len() == 0
     }
 
-    /// Ends the connections to backends that are down, or are replaced backups.
-    fn leave_backends(&mut self, closed: &[(ServiceIndex, SocketAddr)]) {
-        if closed.is_empty() {
-            return;
-        }
+    /// Applies new pools to the open connections.
+    fn follow_pools(&mut self) {
         for slot in 0..self.connections.slots() {
-            if let Some(connection) = self
-                .connections
-                .get_mut(slot)
-                .filter(|connection| connection.is_at(closed, &self.context))
-            {
-                let outcome = connection.leave_backend(slot, &mut self.context);
+            if let Some(connection) = self.connections.get_mut(slot) {
+                let outcome = connection.follow_pools(slot, &mut self.context);
                 self.apply(slot, outcome);
             }
         }
