@@ -69,7 +69,7 @@ mod control;
 #[cfg(test)]
 mod tests;
 
-pub use balance::selection::turns;
+pub use balance::pools::turns;
 pub use chinthe_core::{Pool, PoolTarget, Pools};
 pub use context::AcceptedClient;
 pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};

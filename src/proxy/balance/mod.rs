@@ -1,4 +1,6 @@
 //! The choice of a backend for a client.
 
-pub(crate) mod cycle;
+mod cycle;
+mod hash;
+pub(crate) mod pools;
 pub(crate) mod selection;

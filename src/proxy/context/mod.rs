@@ -11,7 +11,8 @@ use std::time::Duration;
 use mio::Registry;
 
 use self::service_table::WorkerPlan;
-use crate::balance::selection::{BackendSelection, PoolTable};
+use crate::balance::pools::PoolTable;
+use crate::balance::selection::BackendSelection;
 use crate::counters::worker::{
     Count, TargetCounters, WorkerBackendCounters, WorkerServiceCounters,
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::balance::selection::{BalancedPool, PoolTable};
+use crate::balance::pools::{BalancedPool, PoolTable};
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::Load;
 use crate::limits::sources::SourceCounts;

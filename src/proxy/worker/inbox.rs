@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 
 use socket2::Socket;
 
-use crate::balance::selection::PoolTable;
+use crate::balance::pools::PoolTable;
 use crate::context::service_table::WorkerPlan;
 use crate::model::plan::ServiceIndex;
 use crate::tcp::listing::Listing;

@@ -1,21 +1,17 @@
 //! One worker: a thread with an event loop, its listeners and its connections.
 
+mod accept;
 pub(crate) mod inbox;
 mod spin;
 mod timers;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
-use std::net::TcpStream;
-use std::os::fd::AsRawFd;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::Duration;
 
-use mio::unix::SourceFd;
-use mio::{Events, Interest, Poll, Waker};
-use rustix::io::Errno;
-use rustix::net::SocketFlags;
-use socket2::{Socket, Type};
+use mio::{Events, Poll, Waker};
+use socket2::Socket;
 
 use self::inbox::{WorkerInbox, is_closed};
 use self::spin::{LoopStats, Spin};
@@ -25,8 +21,6 @@ use crate::context::{WorkerConfig, WorkerContext, WorkerShared};
 use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
-use crate::model::report::{ProxyReport, ReportLimiter};
-use crate::model::source::Source;
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use crate::tcp::connection::Connection;
@@ -95,90 +89,6 @@ impl Worker {
             worker.add_listener(service, socket)?;
         }
         Ok((worker, waker))
-    }
-
-    fn add_listener(&mut self, service: ServiceIndex, socket: Socket) -> io::Result<()> {
-        let number = self.next_listener;
-        let token = EventSource::Listener(number).token();
-        self.poll.registry().register(
-            &mut SourceFd(&socket.as_raw_fd()),
-            token,
-            Interest::READABLE,
-        )?;
-        self.next_listener += 1;
-        let port = socket
-            .local_addr()?
-            .as_socket()
-            .map(|address| address.port());
-        let udp_port = if socket.r#type()? == Type::DGRAM {
-            port
-        } else {
-            None
-        };
-        self.listeners.push(Listener {
-            number,
-            service,
-            socket,
-            udp_port,
-            is_ready: false,
-            has_backlog: false,
-            was_full: false,
-            full_reports: ReportLimiter::default(),
-        });
-        Ok(())
-    }
-
-    /// Accepts the clients that wait at the selected listeners, then closes these listeners.
-    /// Closing a listener resets the clients in its queue.
-    fn close_listeners(&mut self, is_selected: impl Fn(&Listener) -> bool) {
-        for listener in self
-            .listeners
-            .iter_mut()
-            .filter(|listener| is_selected(listener))
-        {
-            // A datagram would get no answer here. A new daemon with the same socket reads it
-            // instead.
-            listener.is_ready = listener.udp_port.is_none();
-        }
-        for _ in 0..FINAL_ACCEPT_ROUNDS {
-            if !self
-                .listeners
-                .iter()
-                .any(|listener| is_selected(listener) && self.can_accept(listener))
-            {
-                break;
-            }
-            self.accept_clients();
-        }
-        for listener in self
-            .listeners
-            .extract_if(.., |listener| is_selected(listener))
-        {
-            // Otherwise the events continue while a new daemon has a copy of the socket.
-            let _ = self
-                .poll
-                .registry()
-                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
-        }
-        if let Some(sessions) = &mut self.sessions {
-            sessions.follow_listeners(&self.listeners, &self.context);
-        }
-    }
-
-    /// Leaves all new clients to a new daemon, which has copies of the listeners. UDP listeners
-    /// stay open for the backends' answers.
-    fn pass_listeners_on(&mut self) {
-        self.close_listeners(|listener| listener.udp_port.is_none());
-        for listener in &mut self.listeners {
-            listener.is_ready = false;
-            let _ = self
-                .poll
-                .registry()
-                .deregister(&mut SourceFd(&listener.socket.as_raw_fd()));
-        }
-        if let Some(sessions) = &mut self.sessions {
-            sessions.finish(self.context.now);
-        }
     }
 
     /// The event loop. Returns after the worker was stopped and all connections are closed.
@@ -319,170 +229,6 @@ impl Worker {
                 .and_then(|sessions| sessions.next_timeout(&self.context)),
         );
         until.since(now)
-    }
-
-    fn can_accept(&self, listener: &Listener) -> bool {
-        let is_paused = self
-            .accept_paused_until
-            .is_some_and(|until| until > self.context.now);
-        listener.is_ready && (listener.udp_port.is_some() || !self.is_full(listener) && !is_paused)
-    }
-
-    /// Whether the worker or the listener's service has reached its limit of connections.
-    fn is_full(&self, listener: &Listener) -> bool {
-        self.connections.len() + self.sessions.as_ref().map_or(0, |sessions| sessions.len())
-            >= self.context.config.max_connections
-            || self.context.is_service_full(listener.service)
-    }
-
-    /// Accepts up to [`ACCEPTS_PER_TURN`] clients from each listener.
-    fn accept_clients(&mut self) {
-        if self.context.out_of_resources {
-            self.context.out_of_resources = false;
-            self.pause_accepting();
-        }
-        if self
-            .accept_paused_until
-            .is_some_and(|until| until <= self.context.now)
-        {
-            self.accept_paused_until = None;
-        }
-        self.has_ready_listener = false;
-        for index in 0..self.listeners.len() {
-            if !self.listeners[index].is_ready {
-                continue;
-            }
-            if let Some(port) = self.listeners[index].udp_port {
-                let sessions = self.sessions.get_or_insert_default();
-                sessions.receive_datagrams(
-                    &mut self.listeners[index],
-                    port,
-                    self.connections.len(),
-                    &mut self.context,
-                );
-                self.has_ready_listener |= self.listeners[index].is_ready;
-                continue;
-            }
-            let has_waited = self.listeners[index].has_backlog;
-            for _ in 0..ACCEPTS_PER_TURN {
-                if self.accept_paused_until.is_some() || !self.listeners[index].is_ready {
-                    break;
-                }
-                let is_full = self.is_full(&self.listeners[index]);
-                let was_full = std::mem::replace(&mut self.listeners[index].was_full, is_full);
-                if is_full != was_full {
-                    self.context
-                        .counters(self.listeners[index].service)
-                        .set_full(is_full);
-                    self.context.shared.accept_pauses.add(is_full.into());
-                    if is_full {
-                        self.report_full(index);
-                    }
-                }
-                if is_full {
-                    break;
-                }
-                self.accept_client(index, has_waited);
-            }
-            self.listeners[index].has_backlog = self.listeners[index].is_ready;
-            self.has_ready_listener |= self.listeners[index].is_ready;
-        }
-    }
-
-    /// Reports the source of more than half of the connections that fill the worker, or else the
-    /// service. Large numbers of connections are sampled.
-    fn report_full(&mut self, index: usize) {
-        let listener = &mut self.listeners[index];
-        if !listener.full_reports.is_due(self.context.now) {
-            return;
-        }
-        let service = listener.service;
-        let is_worker_full = self.connections.len() >= self.context.config.max_connections;
-        let active = self.context.counters(service).active.get() as usize;
-        let count = if is_worker_full {
-            self.connections.len()
-        } else {
-            active
-        };
-        let selected = self
-            .connections
-            .iter()
-            .filter(|connection| is_worker_full || connection.service == service);
-        let mut sources: HashMap<Source, usize> = HashMap::new();
-        for source in selected
-            .step_by(count.div_ceil(SAMPLED_SOURCES).max(1))
-            .filter_map(Connection::source)
-        {
-            *sources.entry(source).or_default() += 1;
-        }
-        let sampled: usize = sources.values().sum();
-        // Without a sample the other workers have all connections, and this report would replace
-        // theirs.
-        if sampled > 0 {
-            let main_source = sources
-                .into_iter()
-                .find(|(_, count)| 2 * count > sampled)
-                .map(|(source, _)| source);
-            self.context.report(ProxyReport::Full {
-                service: self.context.service_id(service),
-                main_source,
-            });
-        }
-    }
-
-    /// `has_waited` means that the client may have been in the queue for long.
-    fn accept_client(&mut self, index: usize, has_waited: bool) {
-        let listener = &mut self.listeners[index];
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let service = listener.service;
-        // Counted before the accept, because the other workers share the limit. Above it, the
-        // client stays in the kernel's queue.
-        if !self.context.add_connection(service) {
-            return;
-        }
-        let accepted = rustix::net::accept_with(&listener.socket, flags);
-        if accepted.is_err() {
-            self.context.remove_connection(service);
-        }
-        match accepted {
-            Ok(client) => {
-                let slot = self.connections.reserve();
-                let client = TcpStream::from(client);
-                let connection =
-                    Connection::accept(client, has_waited, service, slot, &mut self.context);
-                self.connections.fill(slot, connection);
-                self.apply(slot, Outcome::Wait);
-            }
-            Err(Errno::AGAIN) => listener.is_ready = false,
-            Err(Errno::MFILE | Errno::NFILE | Errno::NOBUFS | Errno::NOMEM) => {
-                self.pause_accepting();
-            }
-            // Errors of this one client's connection, which accept(2) passes on.
-            Err(
-                Errno::INTR
-                | Errno::CONNABORTED
-                | Errno::PROTO
-                | Errno::PERM
-                | Errno::NETDOWN
-                | Errno::NETUNREACH
-                | Errno::HOSTDOWN
-                | Errno::HOSTUNREACH
-                | Errno::OPNOTSUPP
-                | Errno::NOPROTOOPT
-                | Errno::NONET
-                | Errno::TIMEDOUT,
-            ) => {}
-            Err(error) => {
-                tracing::warn!(error = %io::Error::from(error), "a client could not be accepted");
-                self.pause_accepting();
-            }
-        }
-    }
-
-    fn pause_accepting(&mut self) {
-        self.accept_paused_until = Some(self.context.now + ACCEPT_PAUSE);
-        self.context.shared.accept_pauses.add(1);
-        self.context.shared.shortages.add(1);
     }
 
     fn read_inbox(&mut self) {
@@ -694,18 +440,6 @@ impl Worker {
 }
 
 const EVENTS_PER_LOOP: usize = 1024;
-
-/// Clients accepted from one listener before the connections get their turn.
-const ACCEPTS_PER_TURN: usize = 64;
-
-/// How many connections `report_full` looks at. The address of each costs a system call.
-const SAMPLED_SOURCES: usize = 256;
-
-/// Time for connections to end and release file descriptors or memory.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// Enough to empty the queue of a listener that is being closed.
-const FINAL_ACCEPT_ROUNDS: usize = 64;
 
 /// How often a worker looks for a free permit while clients wait for one.
 const PERMIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);

@@ -1,0 +1,329 @@
+//! The pools as all workers share them, and the balancing methods.
+
+use std::cmp::Ordering;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{cycle, hash};
+use crate::limits::load::{BackendPermit, Load};
+use crate::model::plan::ServiceIndex;
+use crate::model::record::CloseReason;
+use chinthe_core::{Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
+
+/// The addresses of a pool in the order in which they get connections in turn. After the last one,
+/// the first one follows.
+pub fn turns(pool: &Pool) -> Vec<SocketAddr> {
+    let indexes = cycle_of(pool).into_iter();
+    indexes.map(|index| pool.targets[index].address).collect()
+}
+
+/// The order of [`turns`], as indexes into the targets.
+fn cycle_of(pool: &Pool) -> Vec<usize> {
+    let weights: Vec<u16> = pool.targets.iter().map(|target| target.weight).collect();
+    cycle::cycle(&weights)
+}
+
+fn is_tried(target: &PoolTarget, tried: &[EndpointId]) -> bool {
+    tried.contains(&target.endpoint())
+}
+
+/// The [`Pools`] as all workers share them, ordered by [`ServiceIndex`]. Only the numbers of open
+/// connections change.
+#[derive(Debug, Default)]
+pub(crate) struct PoolTable {
+    services: Vec<BalancedPool>,
+    /// A backend has a limit of connections.
+    has_limits: bool,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BalancedPool {
+    pool: Pool,
+    /// The pool's `targets`, and then its `fallback`.
+    targets: Vec<(PoolTarget, Arc<Load>)>,
+    /// Indexes into `targets`, in the order in which connections use them.
+    cycle: Vec<usize>,
+    /// Since when the service has had neither a target nor an unchecked backend.
+    pub(crate) unserved_since: Option<Time>,
+}
+
+/// What the choice of a backend depends on.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Criteria {
+    /// The connection's number within its service.
+    pub(crate) turn: usize,
+    /// The client's address, if the service needs it.
+    pub(crate) address: Option<IpAddr>,
+    /// Whether the client waits if its best target is unchecked.
+    pub(crate) waits_for_check: bool,
+}
+
+impl PoolTable {
+    pub(crate) fn new(pools: Vec<BalancedPool>) -> Self {
+        let mut targets = pools.iter().flat_map(|service| &service.targets);
+        let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
+        Self {
+            services: pools,
+            has_limits,
+        }
+    }
+
+    /// Whether a backend of any service has a limit of connections.
+    pub(crate) fn has_limits(&self) -> bool {
+        self.has_limits
+    }
+
+    /// Since when the service has had neither a target nor an unchecked backend.
+    pub(crate) fn unserved_since(&self, service: ServiceIndex) -> Option<Time> {
+        self.services.get(service.position())?.unserved_since
+    }
+
+    /// Whether the health checks have marked all backends of the service as down.
+    pub(crate) fn is_down(&self, service: ServiceIndex) -> bool {
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.pool.is_down)
+    }
+
+    /// See [`Pool::verdict_time`].
+    pub(crate) fn verdict_time(&self, service: ServiceIndex) -> Duration {
+        self.services
+            .get(service.position())
+            .map_or(Duration::ZERO, |service| service.pool.verdict_time)
+    }
+
+    /// Whether a backend of the service has not been checked yet.
+    pub(crate) fn has_unchecked(&self, service: ServiceIndex) -> bool {
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.pool.has_unchecked)
+    }
+
+    /// Whether the service has targets that take turns.
+    pub(crate) fn has_targets(&self, service: ServiceIndex) -> bool {
+        self.services
+            .get(service.position())
+            .is_some_and(|service| !service.cycle.is_empty())
+    }
+
+    /// Why UDP sessions can't stay at this endpoint. `None` if they can.
+    pub(crate) fn reason_to_leave(
+        &self,
+        service: ServiceIndex,
+        endpoint: EndpointId,
+    ) -> Option<CloseReason> {
+        match self
+            .services
+            .get(service.position())?
+            .pool
+            .state_of(endpoint)
+        {
+            EndpointState::Alive => None,
+            EndpointState::Lost => Some(CloseReason::BackendDown),
+            EndpointState::Replaced => Some(CloseReason::BackendReturned),
+        }
+    }
+
+    /// Why TCP connections can't stay at this endpoint. `None` if they can.
+    pub(crate) fn reason_to_close(
+        &self,
+        service: ServiceIndex,
+        endpoint: EndpointId,
+    ) -> Option<CloseReason> {
+        let pool = &self.services.get(service.position())?.pool;
+        let reason = self.reason_to_leave(service, endpoint);
+        reason.filter(|_| pool.closes(pool.state_of(endpoint)))
+    }
+
+    /// Whether the choice of a backend depends on the client's address.
+    pub(crate) fn needs_address(&self, service: ServiceIndex) -> bool {
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.pool.balance.needs_client_address())
+    }
+
+    /// Whether a backend with a limit may have another connection.
+    pub(crate) fn has_backend_below_limit(&self, service: ServiceIndex) -> bool {
+        let Some(service) = self.services.get(service.position()) else {
+            return false;
+        };
+        service.targets.iter().any(|(target, load)| {
+            target
+                .max_connections
+                .is_some_and(|limit| load.open() < limit)
+        })
+    }
+
+    /// Whether the service has targets, and each has reached its limit of connections.
+    pub(crate) fn are_all_full(&self, service: ServiceIndex) -> bool {
+        let Some(service) = self.services.get(service.position()) else {
+            return false;
+        };
+        let is_full = |(target, load): &(PoolTarget, Arc<Load>)| {
+            target
+                .max_connections
+                .is_some_and(|limit| load.open() >= limit)
+        };
+        !service.targets.is_empty() && service.targets.iter().all(is_full)
+    }
+
+    /// Whether this table may close other connections than `before`.
+    pub(crate) fn has_other_endpoints(&self, before: &Self) -> bool {
+        self.services
+            .iter()
+            .zip(&before.services)
+            .any(|(new, old)| {
+                new.pool.endpoints != old.pool.endpoints
+                    || new.pool.closes_lost != old.pool.closes_lost
+            })
+    }
+
+    /// Chooses a target that is not in `tried`, and counts a connection to it.
+    pub(crate) fn take(
+        &self,
+        service: ServiceIndex,
+        client: Criteria,
+        tried: &[EndpointId],
+    ) -> Option<(PoolTarget, BackendPermit)> {
+        let service = self.services.get(service.position())?;
+        // The usual case takes a few instructions.
+        if service.pool.balance.follows_cycle()
+            && !self.has_limits
+            && tried.is_empty()
+            && let Some(turn) = client.turn.checked_rem(service.cycle.len())
+        {
+            let (target, load) = &service.targets[service.cycle[turn]];
+            load.add_one();
+            return Some((*target, BackendPermit(Some(Arc::clone(load)))));
+        }
+        loop {
+            let Choice { index, open } = service.choose(client, tried)?;
+            let (target, load) = &service.targets[index];
+            // Other workers choose at the same time. If the number of connections matters, it must
+            // still be the same.
+            let matters =
+                target.max_connections.is_some() || service.pool.balance.compares_connections();
+            if !matters {
+                load.add_one();
+            } else if !load.add_one_to(open) {
+                continue;
+            }
+            return Some((*target, BackendPermit(Some(Arc::clone(load)))));
+        }
+    }
+
+    /// Whether a target is left for a client that has tried these. It may be full or unchecked.
+    pub(crate) fn has_untried(&self, service: ServiceIndex, tried: &[EndpointId]) -> bool {
+        let Some(service) = self.services.get(service.position()) else {
+            return false;
+        };
+        let retries_own = service.pool.balance.waits_for_verdict() && !tried.is_empty();
+        !retries_own
+            && service
+                .targets
+                .iter()
+                .any(|(target, _)| !is_tried(target, tried))
+    }
+
+    pub(crate) fn has_another(
+        &self,
+        service: ServiceIndex,
+        client: Criteria,
+        tried: &[EndpointId],
+    ) -> bool {
+        self.services
+            .get(service.position())
+            .is_some_and(|service| service.choose(client, tried).is_some())
+    }
+}
+
+/// A possible target: its index, and how many connections it has.
+#[derive(Debug, Clone, Copy)]
+struct Choice {
+    index: usize,
+    open: usize,
+}
+
+impl BalancedPool {
+    /// Whether the service has neither a target nor an unchecked backend.
+    pub(crate) fn is_unserved(&self) -> bool {
+        self.cycle.is_empty() && !self.pool.has_unchecked
+    }
+
+    pub(crate) fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<Load>) -> Self {
+        let targets = pool.targets.iter().chain(&pool.fallback);
+        Self {
+            targets: targets.map(|target| (*target, load_of(target))).collect(),
+            cycle: cycle_of(&pool),
+            unserved_since: None,
+            pool,
+        }
+    }
+
+    /// The best target that is not in `tried` and has not reached its limit.
+    ///
+    /// A retry does not take a turn. Until the core has ejected a dead backend, the next one in the
+    /// cycle gets its share.
+    fn choose(&self, client: Criteria, tried: &[EndpointId]) -> Option<Choice> {
+        let main = self.pool.targets.len();
+        let usable = |index: usize| {
+            let (target, load) = &self.targets[index];
+            let open = load.open();
+            let is_full = target.max_connections.is_some_and(|limit| open >= limit);
+            let is_skipped = target.is_unchecked && !client.waits_for_check;
+            (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice { index, open })
+        };
+        let in_turn = |turn: usize| {
+            let start = turn.checked_rem(self.cycle.len()).unwrap_or(0);
+            let (before, from_turn) = self.cycle.split_at(start);
+            from_turn
+                .iter()
+                .chain(before)
+                .find_map(|index| usable(*index))
+        };
+        let weighted = |index: &usize| self.targets[*index].0.weight > 0;
+        let chosen = match (self.pool.balance, client.address) {
+            (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
+            (Balance::First, _) => {
+                // A failed attempt leads to no later backend. Only the health checks and the limits
+                // do.
+                let is_own = |index: &usize| {
+                    is_tried(&self.targets[*index].0, tried) || usable(*index).is_some()
+                };
+                (0..main).filter(weighted).find(is_own).and_then(usable)
+            }
+            (Balance::LeastConnections, _) => {
+                // The search starts at another backend each time, so that equal ones get
+                // connections in turn.
+                let rotated = (0..main).map(|offset| (client.turn % main + offset) % main);
+                rotated
+                    .filter(weighted)
+                    .filter_map(usable)
+                    .min_by(|a, b| self.compare_connections(*a, *b))
+            }
+            (Balance::Random, _) => {
+                // The power of two choices: of two random backends, the one with fewer connections.
+                let two = [0, 1]
+                    .map(|which| in_turn(hash::mix((2 * client.turn + which) as u64) as usize));
+                two.into_iter()
+                    .flatten()
+                    .min_by(|a, b| self.compare_connections(*a, *b))
+            }
+            (Balance::Source, Some(address)) => {
+                let choices = (0..main).filter(weighted).filter_map(usable);
+                let score = |choice: &Choice| hash::score(address, &self.targets[choice.index].0);
+                choices.max_by(|a, b| score(a).total_cmp(&score(b)))
+            }
+        };
+        let chosen = chosen.or_else(|| (main..self.targets.len()).find_map(usable));
+        chosen.filter(|choice| !self.targets[choice.index].0.is_unchecked)
+    }
+
+    /// Compares the connections of two targets, relative to their weights, as they would be with
+    /// another one.
+    fn compare_connections(&self, a: Choice, b: Choice) -> Ordering {
+        let weight = |choice: Choice| usize::from(self.targets[choice.index].0.weight);
+        ((a.open + 1) * weight(b)).cmp(&((b.open + 1) * weight(a)))
+    }
+}
