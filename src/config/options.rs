@@ -340,7 +340,7 @@ settings! {
     PROXY_WORKERS: Option<usize> = "proxy.workers", Kind::Integer(1, 256), Commented("2"), Restart,
         "The number of proxy threads. Default: one per core.";
     PROXY_MAX_CONNECTIONS: Option<usize> = "proxy.max_connections", CONNECTIONS, Commented("50000"), Restart,
-        "The number of client connections that may be open at the same time, divided evenly among the workers. Further clients wait in the kernel's queue. Default: as many as the limit of open files allows; each needs two.";
+        "The number of client connections that may be open at the same time. Further clients wait in the kernel's queue, and are served in the order of their arrival. Default: as many as the limit of open files allows; each needs two.";
     PROXY_BACKLOG: u16 = "proxy.backlog", Kind::Integer(1, 65_535), Default("4096"), Restart,
         "The number of clients that may wait to be accepted, per listener and worker. The kernel's limit is net.core.somaxconn.";
     PROXY_CONGESTION_CONTROL: Option<String> = "proxy.congestion_control", Kind::Text, Commented("\"cubic\""), Restart,
@@ -621,7 +621,7 @@ settings! {
     SERVICE_BACKEND_BACKUP: bool = "service.backend.backup", Kind::Flag, Default("false"), Reload,
         "Use it only while all other backends are down or take no new connections, as after `drain`. A failed connection is not enough. Of several such backends, the first one in the file is used.";
     SERVICE_BACKEND_MAX_CONNECTIONS: Option<usize> = "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
-        "The number of connections that a node opens to the backend; with a name, to each of its addresses. When all backends have reached their limits, further clients wait for up to `timeout.queue`. Default: no limit.";
+        "The number of connections that a node opens to the backend; with a name, to each of its addresses. When all backends that a client may get have reached their limits, it waits for up to `timeout.queue`. Default: no limit.";
     SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v1\""), Reload,
         "The service's `send_proxy` for this backend alone.";
     SERVICE_BACKEND_CHECK: Table = "service.backend.check", Kind::Override("service.check"), Commented("{ port = 8008 }"), Reload,

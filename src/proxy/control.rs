@@ -8,17 +8,19 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mio::Waker;
+use mio::{Poll, Waker};
 use socket2::Socket;
 
+use crate::context::admission::NodeLimits;
 use crate::context::service_table::ServiceTable;
-use crate::context::{AcceptedClient, WorkerConfig, WorkerShared};
+use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
 use crate::counters::totals::{Counters, Forwarded, ServiceCounters};
 use crate::limits::descriptors;
 use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex};
 use crate::model::record::{ConnectionRecord, OpenConnection};
 use crate::model::report::ProxyReport;
+use crate::socket::token::EventSource;
 use crate::tcp::listing::Listing;
 use crate::udp::session;
 use crate::worker::Worker;
@@ -63,13 +65,25 @@ impl Proxy {
         let sockets = listeners.iter().map(Vec::len).sum();
         let max_connections =
             descriptors::max_connections(settings.max_connections, workers, sockets);
-        let worker_max_connections = max_connections.div_ceil(workers).max(1);
+        let mut limits = NodeLimits {
+            max_connections,
+            // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
+            max_sessions: session::usable_ports().min(max_connections.div_ceil(2)),
+            ..NodeLimits::default()
+        };
+        let mut event_loops = Vec::new();
+        for _ in &listeners {
+            let poll = Poll::new()?;
+            let waker = Waker::new(poll.registry(), EventSource::Inbox.token())?;
+            let (sender, admissions) = mpsc::channel();
+            limits.workers.push((sender, Arc::new(waker)));
+            event_loops.push((poll, admissions));
+        }
+        let limits = Arc::new(limits);
         let config = Arc::new(WorkerConfig {
             settings,
             report: Box::new(report),
             log: Box::new(log),
-            max_connections: worker_max_connections,
-            max_sessions: session::usable_ports().div_ceil(workers),
         });
         let mut service_table = ServiceTable::new(listeners.len());
         let plans = service_table.replan(plan);
@@ -77,26 +91,29 @@ impl Proxy {
             workers: Vec::with_capacity(workers),
             service_table: Mutex::new(service_table),
             forwarded: Mutex::default(),
-            max_connections: worker_max_connections * workers,
+            max_connections,
         };
-        for (number, (listeners, plan)) in listeners.into_iter().zip(plans).enumerate() {
+        let parts = listeners.into_iter().zip(plans).zip(event_loops);
+        for (number, ((listeners, plan), (poll, admissions))) in parts.enumerate() {
             let listeners = proxy.service_table().with_indexes(listeners);
             let shared = Arc::new(WorkerShared::default());
             let inbox = Arc::default();
-            let (worker, waker) = Worker::new(
+            let context = WorkerContext::new(
+                number,
+                poll.registry().try_clone()?,
+                Arc::clone(&limits),
                 Arc::clone(&config),
                 Arc::clone(&shared),
-                Arc::clone(&inbox),
                 plan,
-                listeners,
-            )?;
+            );
+            let worker = Worker::new(poll, context, Arc::clone(&inbox), admissions, listeners)?;
             let thread = std::thread::Builder::new()
                 .name(format!("worker {number}"))
                 .spawn(move || worker.run())?;
             proxy.workers.push(WorkerHandle {
                 shared,
                 inbox,
-                waker: Arc::new(waker),
+                waker: Arc::clone(&limits.workers[number].1),
                 thread: Some(thread),
             });
         }

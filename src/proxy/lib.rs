@@ -26,8 +26,9 @@
 //!
 //! A UDP service has a session for each client instead of a connection.
 //!
-//! Workers never wait for other threads: they get immutable plans and pools, and write counters
-//! that others read. Only limits per source need numbers that all workers change (`limits`).
+//! Workers get immutable plans and pools, and write counters that others read. They share the
+//! limits and their queues, so the number of workers changes only the speed. A connection takes a
+//! lock only if clients wait at one of its limits, or if its service has limits per source.
 //!
 //! # Modules
 //!

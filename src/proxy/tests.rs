@@ -6,6 +6,7 @@ mod distribution;
 mod endings;
 mod harness;
 mod proxy_header;
+mod queues;
 mod relay;
 mod replan;
 mod source_limits;

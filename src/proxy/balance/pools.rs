@@ -35,6 +35,8 @@ pub(crate) struct PoolTable {
     services: Vec<BalancedPool>,
     /// A backend has a limit of connections.
     has_limits: bool,
+    /// A later table has a higher version.
+    pub(crate) version: u64,
 }
 
 #[derive(Debug, Default)]
@@ -57,21 +59,42 @@ pub(crate) struct Criteria {
     pub(crate) address: Option<IpAddr>,
     /// Whether the client waits if its best target is unchecked.
     pub(crate) waits_for_check: bool,
+    /// Whether a sticky client waits if its own target is full. A datagram can't.
+    pub(crate) waits_for_place: bool,
+    /// Other clients wait already, so this one gets a limited target only through the queue.
+    pub(crate) is_behind_queue: bool,
+}
+
+impl Criteria {
+    pub(crate) fn new(turn: usize, address: Option<IpAddr>) -> Self {
+        Self {
+            turn,
+            address,
+            waits_for_check: true,
+            waits_for_place: true,
+            is_behind_queue: false,
+        }
+    }
+}
+
+/// The targets that a client in the queue can use.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Demand {
+    /// The sticky client's own target. `None` while its service has no target.
+    Only(Option<EndpointId>),
+    /// Any target except these, which have failed for the client.
+    Except(Vec<EndpointId>),
 }
 
 impl PoolTable {
-    pub(crate) fn new(pools: Vec<BalancedPool>) -> Self {
+    pub(crate) fn new(pools: Vec<BalancedPool>, version: u64) -> Self {
         let mut targets = pools.iter().flat_map(|service| &service.targets);
         let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
         Self {
             services: pools,
             has_limits,
+            version,
         }
-    }
-
-    /// Whether a backend of any service has a limit of connections.
-    pub(crate) fn has_limits(&self) -> bool {
-        self.has_limits
     }
 
     /// Since when the service has had neither a target nor an unchecked backend.
@@ -143,18 +166,6 @@ impl PoolTable {
             .is_some_and(|service| service.pool.balance.needs_client_address())
     }
 
-    /// Whether a backend with a limit may have another connection.
-    pub(crate) fn has_backend_below_limit(&self, service: ServiceIndex) -> bool {
-        let Some(service) = self.services.get(service.position()) else {
-            return false;
-        };
-        service.targets.iter().any(|(target, load)| {
-            target
-                .max_connections
-                .is_some_and(|limit| load.open() < limit)
-        })
-    }
-
     /// Whether the service has targets, and each has reached its limit of connections.
     pub(crate) fn are_all_full(&self, service: ServiceIndex) -> bool {
         let Some(service) = self.services.get(service.position()) else {
@@ -200,6 +211,9 @@ impl PoolTable {
         loop {
             let Choice { index, open } = service.choose(client, tried)?;
             let (target, load) = &service.targets[index];
+            if client.is_behind_queue && target.max_connections.is_some() {
+                return None;
+            }
             // Other workers choose at the same time. If the number of connections matters, it must
             // still be the same.
             let matters =
@@ -211,6 +225,51 @@ impl PoolTable {
             }
             return Some((*target, BackendPermit(Some(Arc::clone(load)))));
         }
+    }
+
+    /// What a client waits for after [`take`](Self::take) has found no target.
+    pub(crate) fn demand(
+        &self,
+        service: ServiceIndex,
+        client: Criteria,
+        tried: &[EndpointId],
+    ) -> Demand {
+        match self.services.get(service.position()).zip(client.address) {
+            Some((service, address)) => {
+                let own = service.own_target(address, client, tried);
+                Demand::Only(own.map(|index| service.targets[index].0.endpoint()))
+            }
+            None => Demand::Except(tried.to_vec()),
+        }
+    }
+
+    /// Chooses a target for a client in the queue, and counts a connection to it.
+    pub(crate) fn take_for(
+        &self,
+        service: ServiceIndex,
+        demand: &Demand,
+        turn: usize,
+    ) -> Option<(PoolTarget, BackendPermit)> {
+        match demand {
+            // The client's worker doesn't have these pools yet. It changes the demand then.
+            Demand::Except(_) if self.needs_address(service) => None,
+            Demand::Except(tried) => self.take(service, Criteria::new(turn, None), tried),
+            Demand::Only(own) => {
+                let (target, load) = self.target(service, (*own)?)?;
+                let limit = target.max_connections.unwrap_or(usize::MAX);
+                let has_place = !target.is_unchecked && load.add_one_below(limit);
+                has_place.then(|| (*target, BackendPermit(Some(Arc::clone(load)))))
+            }
+        }
+    }
+
+    fn target(
+        &self,
+        service: ServiceIndex,
+        endpoint: EndpointId,
+    ) -> Option<&(PoolTarget, Arc<Load>)> {
+        let mut targets = self.services.get(service.position())?.targets.iter();
+        targets.find(|(target, _)| target.endpoint() == endpoint)
     }
 
     /// Whether a target is left for a client that has tried these. It may be full or unchecked.
@@ -248,7 +307,7 @@ struct Choice {
 impl BalancedPool {
     /// Whether the service has neither a target nor an unchecked backend.
     pub(crate) fn is_unserved(&self) -> bool {
-        self.cycle.is_empty() && !self.pool.has_unchecked
+        self.cycle.is_empty() && self.pool.fallback.is_empty() && !self.pool.has_unchecked
     }
 
     pub(crate) fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<Load>) -> Self {
@@ -311,13 +370,34 @@ impl BalancedPool {
                     .min_by(|a, b| self.compare_connections(*a, *b))
             }
             (Balance::Source, Some(address)) => {
-                let choices = (0..main).filter(weighted).filter_map(usable);
-                let score = |choice: &Choice| hash::score(address, &self.targets[choice.index].0);
-                choices.max_by(|a, b| score(a).total_cmp(&score(b)))
+                let own = self.own_target(address, client, tried)?;
+                return usable(own).filter(|_| !self.targets[own].0.is_unchecked);
             }
         };
         let chosen = chosen.or_else(|| (main..self.targets.len()).find_map(usable));
         chosen.filter(|choice| !self.targets[choice.index].0.is_unchecked)
+    }
+
+    /// The index of the target to which the client at `address` belongs. It may be full or unchecked.
+    fn own_target(&self, address: IpAddr, client: Criteria, tried: &[EndpointId]) -> Option<usize> {
+        let is_possible = |index: &usize| {
+            let (target, load) = &self.targets[*index];
+            let has_place = || {
+                target
+                    .max_connections
+                    .is_none_or(|limit| load.open() < limit)
+            };
+            !is_tried(target, tried)
+                && (client.waits_for_check || !target.is_unchecked)
+                && (client.waits_for_place || has_place())
+        };
+        let main = self.pool.targets.len();
+        let weighted = (0..main).filter(|index| self.targets[*index].0.weight > 0);
+        let score = |index: usize| (index, hash::score(address, &self.targets[index].0));
+        let scores = weighted.filter(is_possible).map(score);
+        let best = scores.max_by(|(_, a), (_, b)| a.total_cmp(b));
+        best.map(|(index, _)| index)
+            .or_else(|| (main..self.targets.len()).find(is_possible))
     }
 
     /// Compares the connections of two targets, relative to their weights, as they would be with

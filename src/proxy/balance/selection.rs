@@ -1,8 +1,8 @@
 //! Which backend a new connection tries first, and which ones after that.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use super::pools::{Criteria, PoolTable};
+use super::pools::{Criteria, Demand, PoolTable};
 use crate::limits::load::BackendPermit;
 use crate::model::plan::ServiceIndex;
 use chinthe_core::{EndpointId, PoolTarget};
@@ -22,11 +22,7 @@ pub(crate) struct BackendSelection {
 impl BackendSelection {
     /// `address` is that of the client, if [`PoolTable::needs_address`].
     pub(crate) fn new(service: ServiceIndex, turn: usize, address: Option<IpAddr>) -> Self {
-        let client = Criteria {
-            turn,
-            address,
-            waits_for_check: true,
-        };
+        let client = Criteria::new(turn, address);
         Self {
             service,
             client,
@@ -41,9 +37,20 @@ impl BackendSelection {
         self.client.waits_for_check = false;
     }
 
+    /// Lets a sticky client have the next best target instead of a full one.
+    pub(crate) fn skip_full(&mut self) {
+        self.client.waits_for_place = false;
+    }
+
+    /// Keeps the client's first choice from overtaking the clients in the queue.
+    pub(crate) fn stay_behind_queue(&mut self) {
+        self.client.is_behind_queue = true;
+    }
+
     /// The next backend to try.
     pub(crate) fn next(&mut self, pools: &PoolTable) -> Option<(PoolTarget, BackendPermit)> {
         let next = pools.take(self.service, self.client, &self.tried);
+        self.client.is_behind_queue = false;
         if next.is_some() || self.slow.is_empty() {
             return next;
         }
@@ -53,10 +60,15 @@ impl BackendSelection {
         pools.take(self.service, self.client, &self.tried)
     }
 
-    /// After [`next`](Self::next) has found none: whether a backend is left that is unchecked or
-    /// has reached its limit of connections.
-    pub(crate) fn awaits_permit(&self, pools: &PoolTable) -> bool {
-        pools.has_untried(self.service, &self.tried)
+    /// After [`next`](Self::next) has found no target: whether all that the client may get have
+    /// failed. Otherwise one is full or unchecked, or the service has none.
+    pub(crate) fn has_tried_all(&self, pools: &PoolTable) -> bool {
+        self.is_retry() && !pools.has_untried(self.service, &self.tried)
+    }
+
+    /// What the client waits for in the queue.
+    pub(crate) fn demand(&self, pools: &PoolTable) -> Demand {
+        pools.demand(self.service, self.client, &self.tried)
     }
 
     /// Excludes a target to which the connect failed.
@@ -117,7 +129,7 @@ mod tests {
     }
 
     fn table(pool: Pool) -> PoolTable {
-        PoolTable::new(vec![BalancedPool::new(pool, |_| Arc::default())])
+        PoolTable::new(vec![BalancedPool::new(pool, |_| Arc::default())], 1)
     }
 
     /// The order in which a connection tries the backends when every attempt fails.

@@ -1,15 +1,19 @@
 //! What the connections of one worker share: plan, pools, counters, buffers and the time.
 
+pub(crate) mod admission;
 pub(crate) mod service_table;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mio::Registry;
 
+use self::admission::NodeLimits;
 use self::service_table::WorkerPlan;
 use crate::balance::pools::PoolTable;
 use crate::balance::selection::BackendSelection;
@@ -33,10 +37,15 @@ pub(crate) struct WorkerContext {
     pub(crate) config: Arc<WorkerConfig>,
     pub(crate) shared: Arc<WorkerShared>,
     pub(crate) pools: Arc<PoolTable>,
-    /// How often the pools were replaced.
-    pub(crate) pools_version: u64,
-    /// Clients that wait for a backend try again in this loop: the pools are new, or a backend has
-    /// accepted a connection.
+    /// The worker's number, from 0.
+    number: usize,
+    pub(crate) limits: Arc<NodeLimits>,
+    /// A client in the accept queue may have a place now.
+    is_accept_queue_due: Cell<bool>,
+    /// A client has begun to wait for a verdict since the worker has last retried such clients.
+    pub(crate) has_retrying_clients: bool,
+    /// Clients that wait for a verdict try again in this loop, because a backend has accepted a
+    /// connection.
     pub(crate) retry_waiting: bool,
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
@@ -56,7 +65,9 @@ pub(crate) struct WorkerContext {
 
 impl WorkerContext {
     pub(crate) fn new(
+        number: usize,
         registry: Registry,
+        limits: Arc<NodeLimits>,
         config: Arc<WorkerConfig>,
         shared: Arc<WorkerShared>,
         plan: WorkerPlan,
@@ -67,7 +78,10 @@ impl WorkerContext {
             config,
             shared,
             pools: Arc::default(),
-            pools_version: 0,
+            number,
+            limits,
+            is_accept_queue_due: Cell::new(false),
+            has_retrying_clients: false,
             retry_waiting: false,
             plan,
             connect_times: BTreeMap::new(),
@@ -84,8 +98,11 @@ impl WorkerContext {
         self.pools = pools;
         self.remote_addresses.clear();
         self.target_counters.clear();
-        self.pools_version += 1;
-        self.retry_waiting |= self.plan.counters.has_waiting_clients();
+    }
+
+    /// Whether an accepted client of this worker waits for a place or for a verdict.
+    pub(crate) fn has_waiting_clients(&self) -> bool {
+        self.plan.counters.has_waiting_clients()
     }
 
     pub(crate) fn set_plan(&mut self, plan: WorkerPlan) {
@@ -93,6 +110,8 @@ impl WorkerContext {
             .retain(|id, _| plan.counters.backend(*id).is_some());
         self.target_counters.clear();
         self.plan = plan;
+        // The limit of a service may be higher.
+        self.is_accept_queue_due.set(true);
     }
 
     pub(crate) fn service_id(&self, service: ServiceIndex) -> ServiceId {
@@ -226,7 +245,7 @@ impl WorkerContext {
         // A client that has to wait takes its turn afterwards.
         let shared = &self.plan.shared[service.position()];
         let turn = if self.pools.has_targets(service) {
-            shared.take_turn()
+            shared.turns.fetch_add(1, Relaxed)
         } else {
             0
         };
@@ -234,6 +253,9 @@ impl WorkerContext {
             BackendSelection::new(service, turn, address.map(|address| address.ip()));
         if self.now >= since + self.timeouts(service).queue {
             selection.skip_unchecked();
+        }
+        if !shared.backend_queue.is_empty() {
+            selection.stay_behind_queue();
         }
         selection
     }
@@ -249,44 +271,6 @@ impl WorkerContext {
             Arc::clone(service),
             client(),
         )))
-    }
-
-    /// The open connections of a service, and those of all services.
-    pub(crate) fn open_connections(&self, service: ServiceIndex) -> (usize, usize) {
-        let shared = &self.plan.shared;
-        (
-            shared[service.position()].open(),
-            shared.iter().map(|shared| shared.open()).sum(),
-        )
-    }
-
-    /// Whether the service has as many connections as it may have, over all workers.
-    pub(crate) fn is_service_full(&self, service: ServiceIndex) -> bool {
-        let limit = self.plan.services[service.position()].max_connections;
-        limit.is_some_and(|limit| self.plan.shared[service.position()].open() >= limit)
-    }
-
-    /// Counts one more open connection of a service. False if it has as many as it may have.
-    pub(crate) fn add_connection(&self, service: ServiceIndex) -> bool {
-        self.plan.shared[service.position()]
-            .add_connection(self.plan.services[service.position()].max_connections)
-    }
-
-    /// Undoes [`add_connection`](Self::add_connection).
-    pub(crate) fn remove_connection(&self, service: ServiceIndex) {
-        self.plan.shared[service.position()].remove_connection();
-    }
-
-    /// Whether a permit at a backend is free, but other clients have waited for it.
-    pub(crate) fn has_queue(&self, service: ServiceIndex) -> bool {
-        self.pools.has_limits()
-            && self.counters(service).waiting.get() > 0
-            && self.pools.has_backend_below_limit(service)
-    }
-
-    /// Whether clients wait because backends may have reached their limits.
-    pub(crate) fn has_clients_waiting_for_permits(&self) -> bool {
-        self.pools.has_limits() && self.plan.counters.has_waiting_clients()
     }
 
     pub(crate) fn counters(&self, service: ServiceIndex) -> &WorkerServiceCounters {
@@ -372,10 +356,6 @@ pub(crate) struct WorkerConfig {
     pub(crate) settings: config::Proxy,
     pub(crate) report: Box<dyn Fn(ProxyReport) + Send + Sync>,
     pub(crate) log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
-    /// How many connections one worker may have.
-    pub(crate) max_connections: usize,
-    /// How many local ports its UDP sessions may use.
-    pub(crate) max_sessions: usize,
 }
 
 /// What one worker shares with the threads that control the proxy.

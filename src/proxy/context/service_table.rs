@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 
-use crate::balance::pools::{BalancedPool, PoolTable};
+use crate::balance::pools::{BalancedPool, Demand, PoolTable};
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::Load;
+use crate::limits::queue::Queue;
 use crate::limits::sources::SourceCounts;
 use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex, ServicePlan};
@@ -20,12 +21,13 @@ use chinthe_core::{EndpointId, PoolTarget, Pools, ServiceId, Time};
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
     services: Vec<ServicePlan>,
-    shared: Vec<Arc<SharedCounts>>,
+    shared: Vec<Arc<SharedService>>,
     sources: Vec<Arc<SourceCounts>>,
     /// The open connections to each address of a backend, also to removed ones.
     loads: BTreeMap<EndpointId, Arc<Load>>,
     /// Since when each service has had neither a usable nor an unchecked backend.
     unserved_since: Vec<Option<Time>>,
+    pools_version: u64,
     /// One entry per worker.
     pub(crate) counters: Vec<Arc<WorkerCounters>>,
 }
@@ -34,17 +36,21 @@ pub(crate) struct ServiceTable {
 #[derive(Debug)]
 pub(crate) struct WorkerPlan {
     pub(crate) services: Vec<ServicePlan>,
-    pub(crate) shared: Vec<Arc<SharedCounts>>,
+    pub(crate) shared: Vec<Arc<SharedService>>,
     pub(crate) sources: Vec<Arc<SourceCounts>>,
     pub(crate) counters: Arc<WorkerCounters>,
 }
 
-/// Counts the connections of one service over all workers.
+/// What all workers share of one service.
 #[derive(Debug, Default)]
-pub(crate) struct SharedCounts {
-    /// Since the start, so that the workers share the cycle of backends exactly.
-    turns: AtomicUsize,
-    open: AtomicUsize,
+pub(crate) struct SharedService {
+    /// The clients since the start, so that the workers share the cycle of backends exactly.
+    pub(crate) turns: AtomicUsize,
+    pub(crate) connections: Load,
+    /// The service's tickets in the node's accept queue.
+    pub(crate) unaccepted: Load,
+    /// The accepted clients that wait for a place at a backend.
+    pub(crate) backend_queue: Queue<Demand>,
 }
 
 impl ServiceTable {
@@ -110,7 +116,8 @@ impl ServiceTable {
             pool.unserved_since = *since;
             balanced.push(pool);
         }
-        PoolTable::new(balanced)
+        self.pools_version += 1;
+        PoolTable::new(balanced, self.pools_version)
     }
 
     fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
@@ -126,31 +133,5 @@ impl ServiceTable {
     /// Ids of all services, ordered by [`ServiceIndex`].
     pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> {
         self.services.iter().map(|service| service.id)
-    }
-}
-
-impl SharedCounts {
-    pub(crate) fn take_turn(&self) -> usize {
-        self.turns.fetch_add(1, Ordering::Relaxed)
-    }
-
-    pub(crate) fn open(&self) -> usize {
-        self.open.load(Ordering::Relaxed)
-    }
-
-    /// Counts one more open connection, unless the service has as many as it may have.
-    pub(crate) fn add_connection(&self, limit: Option<usize>) -> bool {
-        let Some(limit) = limit else {
-            self.open.fetch_add(1, Ordering::Relaxed);
-            return true;
-        };
-        let next = |open| (open < limit).then_some(open + 1);
-        self.open
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
-            .is_ok()
-    }
-
-    pub(crate) fn remove_connection(&self) {
-        self.open.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -2,30 +2,37 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::SeqCst;
 
-/// The open connections to one address of a backend, over all workers.
+/// A number of connections over all workers, such as those to one address of a backend.
 #[derive(Debug, Default)]
 pub(crate) struct Load(AtomicUsize);
 
 impl Load {
     pub(crate) fn open(&self) -> usize {
-        self.0.load(Relaxed)
+        self.0.load(SeqCst)
     }
 
     pub(crate) fn add_one(&self) {
-        self.0.fetch_add(1, Relaxed);
+        self.0.fetch_add(1, SeqCst);
     }
 
     /// Counts one more connection. False if another worker has changed the number from `open`.
     pub(crate) fn add_one_to(&self, open: usize) -> bool {
         self.0
-            .compare_exchange(open, open + 1, Relaxed, Relaxed)
+            .compare_exchange(open, open + 1, SeqCst, SeqCst)
             .is_ok()
     }
 
-    pub(crate) fn remove_one(&self) {
-        self.0.fetch_sub(1, Relaxed);
+    /// Counts one more connection. False if there are `limit` already.
+    pub(crate) fn add_one_below(&self, limit: usize) -> bool {
+        let next = |open| (open < limit).then_some(open + 1);
+        self.0.fetch_update(SeqCst, SeqCst, next).is_ok()
+    }
+
+    /// Returns the number before the change.
+    pub(crate) fn remove_one(&self) -> usize {
+        self.0.fetch_sub(1, SeqCst)
     }
 }
 

@@ -2,4 +2,5 @@
 
 pub(crate) mod descriptors;
 pub(crate) mod load;
+pub(crate) mod queue;
 pub(crate) mod sources;

@@ -10,8 +10,7 @@ use chinthe_core::Time;
 
 /// The connections of one service by source, over all workers.
 ///
-/// This is the only lock that workers wait for. They use it only with limits per source, and hold
-/// it for the change of a few numbers.
+/// Workers take its lock only with limits per source, and hold it for the change of a few numbers.
 #[derive(Debug, Default)]
 pub(crate) struct SourceCounts(Mutex<Counts>);
 

@@ -6,3 +6,4 @@ pub(crate) mod plan;
 pub(crate) mod record;
 pub(crate) mod report;
 pub(crate) mod source;
+pub(crate) mod ticket;

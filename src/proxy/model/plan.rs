@@ -73,7 +73,7 @@ impl Plan {
 /// changes.
 ///
 /// 32 bits keep connections small.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ServiceIndex(u32);
 
 impl ServiceIndex {

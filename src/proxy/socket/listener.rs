@@ -1,13 +1,15 @@
 //! Listening sockets.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-use super::datagram;
+use super::{datagram, side};
 use crate::model::plan::ServiceIndex;
 use crate::model::report::ReportLimiter;
+use crate::model::ticket::Ticket;
 use chinthe_config::Transport;
 
 /// Opens a non-blocking listener for one worker.
@@ -107,13 +109,22 @@ pub(crate) struct Listener {
     pub(crate) socket: Socket,
     /// The port, if the listener receives datagrams.
     pub(crate) udp_port: Option<u16>,
-    /// Clients may be waiting: set by an event, reset when `accept` finds none.
+    /// New clients may be waiting: set by an event, reset when all are accepted or have tickets.
     pub(crate) is_ready: bool,
     /// Clients were left in the queue at the last attempt to accept.
     pub(crate) has_backlog: bool,
-    /// Whether a limit was reached at the last attempt to accept. Each time is counted once.
-    pub(crate) was_full: bool,
+    /// A ticket for each client that waits here at a limit, the oldest first.
+    pub(crate) tickets: VecDeque<Ticket>,
     pub(crate) full_reports: ReportLimiter,
+}
+
+impl Listener {
+    /// How many TCP clients wait in the kernel's queue.
+    pub(crate) fn queue_length(&self) -> usize {
+        // For a listener the kernel puts this number into `tcpi_unacked`, at the bytes 24 to 27.
+        let [a, b, c, d, ..] = side::tcp_info(&self.socket)[3].to_ne_bytes();
+        u32::from_ne_bytes([a, b, c, d]) as usize
+    }
 }
 
 #[cfg(test)]

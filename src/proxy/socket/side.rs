@@ -144,26 +144,8 @@ impl Side {
 
     /// The bytes that have arrived from the peer, and those that it has acknowledged. The kernel
     /// counts them anyway, so a connection needs no memory for them.
-    #[allow(unsafe_code)]
     pub(crate) fn transferred(&self) -> Bytes {
-        // The beginning of `struct tcp_info` in linux/tcp.h. It ends with `tcpi_bytes_acked` and
-        // `tcpi_bytes_received`.
-        let mut info = [0_u64; 17];
-        let mut length = size_of_val(&info) as libc::socklen_t;
-        let socket = self.socket.as_raw_fd();
-        let buffer = info.as_mut_ptr().cast();
-        // SAFETY: the kernel writes at most `length` bytes to `info`. After an error the numbers
-        // are 0.
-        unsafe {
-            libc::getsockopt(
-                socket,
-                libc::IPPROTO_TCP,
-                libc::TCP_INFO,
-                buffer,
-                &raw mut length,
-            )
-        };
-        let [.., sent, received] = info;
+        let [.., sent, received] = tcp_info(&self.socket);
         Bytes { received, sent }
     }
 
@@ -494,6 +476,28 @@ pub(crate) const PIPE_SIZE: usize = 1024 * 1024;
 
 /// Pipes per worker. Without a free pipe, data is copied.
 pub(crate) const MAX_PIPES: usize = 64;
+
+/// The beginning of `struct tcp_info` in linux/tcp.h. It ends with `tcpi_bytes_acked` and
+/// `tcpi_bytes_received`.
+#[allow(unsafe_code)]
+pub(crate) fn tcp_info(socket: &impl AsRawFd) -> [u64; 17] {
+    let mut info = [0_u64; 17];
+    let mut length = size_of_val(&info) as libc::socklen_t;
+    let socket = socket.as_raw_fd();
+    let buffer = info.as_mut_ptr().cast();
+    // SAFETY: the kernel writes at most `length` bytes to `info`. After an error the numbers
+    // are 0.
+    unsafe {
+        libc::getsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            buffer,
+            &raw mut length,
+        )
+    };
+    info
+}
 
 #[cfg(test)]
 mod tests {

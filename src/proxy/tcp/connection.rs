@@ -9,14 +9,18 @@ use mio::event::Event;
 
 use super::attempt::ConnectAttempt;
 use super::relay::{Outcome, Relay};
+use crate::balance::pools::Demand;
 use crate::balance::selection::BackendSelection;
 use crate::context::WorkerContext;
+use crate::context::admission::BackendPlace;
+use crate::limits::load::BackendPermit;
 use crate::limits::sources::SourcePermit;
 use crate::model::ending::{Ending, Exchange, Reply};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::{CloseReason, ConnectionRecord, OpenConnection, Served};
 use crate::model::report::{ConnectFailure, ProxyReport, Rejection};
 use crate::model::source::Source;
+use crate::model::ticket::Ticket;
 use crate::socket::connect::{Connected, StartError};
 use crate::socket::side::Side;
 use crate::socket::token::EventSource;
@@ -32,11 +36,9 @@ use chinthe_wire::proxy_header::{self, Header};
 ///     │ ┌──┐ failed or overdue: next backend
 ///     ▼ │  ▼       the backend accepts
 ///   Connecting ─────────────────────────▶ Relaying ──▶ closed
-///     │    ▲                                             ▲
-///     │    │ new pools, a free permit, or a pause        │
-///     ▼    │                                             │
-///    Waiting ────────────────────────────────────────────┘
-///               a timeout, or the client closes
+///     ▲    ▲                                             ▲
+///     │    └──▶ Queued: no backend has a place ──────────┤ a timeout, or
+///     └───────▶ AwaitingVerdict: all have failed ────────┘ the client closes
 /// ```
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -50,7 +52,7 @@ pub(crate) struct Connection {
     record: Option<Box<ConnectionRecord>>,
     /// Whether the connection is in the worker's queue of connections that can continue
     /// immediately.
-    pub(crate) is_queued: bool,
+    pub(crate) is_runnable: bool,
     /// Whether TCP keepalive is switched on for both sides.
     has_keepalive: bool,
     exchange: Exchange,
@@ -62,24 +64,25 @@ enum Stage {
     Accepted,
     /// Boxed to keep long-lived connections small.
     Connecting(Box<Connecting>),
-    /// No backend is left to try.
-    Waiting {
-        until: Time,
-        awaited: Awaited,
+    /// The backends are full, drained or unchecked. This lasts for the queue timeout at most.
+    Queued(Box<Queued>),
+    /// The backends that the client may get have failed, but their health checks count them as up.
+    /// The client tries them again and again, for [`WorkerContext::retry_time`].
+    AwaitingVerdict {
+        retry_at: Time,
+        queued_for: Duration,
     },
     Relaying(Relay),
 }
 
-/// What a client without a backend waits for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Awaited {
-    /// A backend that becomes usable.
-    Backend,
-    /// A free permit at a backend that has reached its limit, or the first check of the client's
-    /// own backend.
-    Permit,
-    /// The next attempts, because all backends have failed.
-    Retry,
+/// A client in the backend queue of its service.
+#[derive(Debug)]
+struct Queued {
+    /// How the client continues when it has a place.
+    connecting: Box<Connecting>,
+    since: Time,
+    ticket: Ticket,
+    demand: Demand,
 }
 
 /// The time until backends that have all failed get the next attempts of the same client.
@@ -90,8 +93,10 @@ struct Connecting {
     selection: BackendSelection,
     /// `None` only while the next attempt is being started.
     attempt: Option<ConnectAttempt>,
-    /// [`WorkerContext::pools_version`] at the first attempt.
+    /// The version of the pools at the first attempt.
     pools_version: u64,
+    /// The time that the client has spent in the queue. It doesn't shorten the wait for a verdict.
+    queued_for: Duration,
 }
 
 const CLIENT_GONE: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ClientGone));
@@ -181,7 +186,7 @@ impl Connection {
             accepted_at,
             origin,
             record: None,
-            is_queued: false,
+            is_runnable: false,
             has_keepalive: false,
             exchange: Exchange::Silent,
             reply: Reply::NotAsked,
@@ -194,14 +199,9 @@ impl Connection {
     }
 
     fn admit(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
-        self.begin_selection(context);
+        self.begin_selection(Duration::ZERO, context);
         self.record = context.begin_record(self.service, || self.client_address());
-        // A new client must not overtake those that wait for the free permit.
-        if context.has_queue(self.service) {
-            self.wait_for_backend(slot, context)
-        } else {
-            self.connect(slot, context)
-        }
+        self.connect(None, slot, context)
     }
 
     /// The header stays in the socket until it is complete, so a slow sender needs no buffer.
@@ -300,7 +300,7 @@ impl Connection {
             Stage::Connecting(connecting) => {
                 connecting.attempt.as_mut().map(|attempt| &mut attempt.side)
             }
-            Stage::Accepted | Stage::Waiting { .. } => None,
+            Stage::Accepted | Stage::Queued(_) | Stage::AwaitingVerdict { .. } => None,
             Stage::Relaying(relay) => Some(&mut relay.backend),
         };
         let side = if self.client.tag == tag {
@@ -343,8 +343,10 @@ impl Connection {
                 }
                 Some(_) | None => Outcome::Wait,
             },
-            Stage::Waiting { .. } if self.client.has_left() => CLIENT_GONE,
-            Stage::Waiting { .. } => Outcome::Wait,
+            Stage::Queued(_) | Stage::AwaitingVerdict { .. } if self.client.has_left() => {
+                CLIENT_GONE
+            }
+            Stage::Queued(_) | Stage::AwaitingVerdict { .. } => Outcome::Wait,
             Stage::Relaying(_) => self.relay(slot, context),
         }
     }
@@ -364,21 +366,7 @@ impl Connection {
                 Some(_) | None => Outcome::Wait,
             },
             Stage::Accepted => self.check_header_timeout(context),
-            Stage::Waiting {
-                until,
-                awaited: Awaited::Retry,
-            } if now >= *until && *until < self.accepted_at + context.retry_time(self.service) => {
-                self.connect_again(slot, context)
-            }
-            // A slow check must not keep the client from the other backends.
-            Stage::Waiting {
-                until,
-                awaited: Awaited::Permit,
-            } if now >= *until && context.pools.has_unchecked(self.service) => {
-                self.connect_again(slot, context)
-            }
-            Stage::Waiting { until, .. } if now >= *until => self.reject_without_backend(context),
-            Stage::Waiting { .. } => Outcome::Wait,
+            Stage::Queued(_) | Stage::AwaitingVerdict { .. } => self.check_wait(slot, context),
             Stage::Relaying(relay) => {
                 if let Some(time) = context.keepalive(self.service)
                     && now >= self.accepted_at + KEEPALIVE_AGE
@@ -414,7 +402,8 @@ impl Connection {
                 )
             }
             Stage::Accepted => Some(self.header_deadline(context)),
-            Stage::Waiting { until, .. } => Some(*until),
+            Stage::Queued(queued) => Some(self.queue_deadline(queued, context)),
+            Stage::AwaitingVerdict { retry_at, .. } => Some(*retry_at),
             Stage::Relaying(relay) => {
                 let timeout = relay.deadline(context.timeouts(self.service));
                 let needs_keepalive =
@@ -445,16 +434,19 @@ impl Connection {
                 reason_to_close(relay.endpoint()).map_or(Outcome::Wait, Outcome::Close)
             }
             Stage::Connecting(connecting) => {
-                let ends = |attempt: &mut ConnectAttempt| {
-                    reason_to_close(attempt.target.endpoint()).is_some()
-                };
-                let Some(attempt) = connecting.attempt.take_if(ends) else {
+                let ends =
+                    |attempt: &ConnectAttempt| reason_to_close(attempt.target.endpoint()).is_some();
+                if !connecting.attempt.as_ref().is_some_and(ends) {
                     return Outcome::Wait;
-                };
-                attempt.abandon();
-                self.connect(slot, context)
+                }
+                self.abandon_attempt(context);
+                self.connect(None, slot, context)
             }
-            Stage::Accepted | Stage::Waiting { .. } => Outcome::Wait,
+            Stage::Queued(_) => {
+                self.renew_demand(context);
+                Outcome::Wait
+            }
+            Stage::Accepted | Stage::AwaitingVerdict { .. } => Outcome::Wait,
         }
     }
 
@@ -477,7 +469,14 @@ impl Connection {
                 }
                 self.client.close_gracefully();
             }
-            Stage::Waiting { .. } => {
+            Stage::Queued(queued) => {
+                context
+                    .backend_queue(self.service)
+                    .leave(queued.ticket, &queued.demand);
+                counters.waiting.subtract_one();
+                self.client.close_gracefully();
+            }
+            Stage::AwaitingVerdict { .. } => {
                 counters.waiting.subtract_one();
                 self.client.close_gracefully();
             }
@@ -488,12 +487,16 @@ impl Connection {
                 relay.close(self.client, ending, self.reply);
             }
         }
+        context.serve_backend_queue(self.service);
     }
 
     fn log(&self, mut record: Box<ConnectionRecord>, end: CloseReason, context: &WorkerContext) {
         let (end, backend_connections) = match &self.stage {
             Stage::Relaying(relay) => (relay.end(&self.client, end), relay.backend_connections()),
-            Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => (end, 0),
+            Stage::Accepted
+            | Stage::Connecting(_)
+            | Stage::Queued(_)
+            | Stage::AwaitingVerdict { .. } => (end, 0),
         };
         if record.end == CloseReason::Closed {
             record.end = end;
@@ -511,7 +514,10 @@ impl Connection {
             Stage::Relaying(relay) => relay
                 .backend_address()
                 .map(|address| (relay.endpoint().1, address)),
-            Stage::Accepted | Stage::Connecting(_) | Stage::Waiting { .. } => None,
+            Stage::Accepted
+            | Stage::Connecting(_)
+            | Stage::Queued(_)
+            | Stage::AwaitingVerdict { .. } => None,
         };
         Some(OpenConnection {
             service: context.service_id(self.service),
@@ -522,89 +528,204 @@ impl Connection {
         })
     }
 
-    /// Whether the client waits for a usable backend.
-    pub(crate) fn is_waiting(&self) -> bool {
-        matches!(self.stage, Stage::Waiting { .. })
+    pub(crate) fn awaits_verdict(&self) -> bool {
+        matches!(self.stage, Stage::AwaitingVerdict { .. })
     }
 
-    /// Whether the client waits because a backend has reached its limit of connections. The other
-    /// backends have refused this client.
-    pub(crate) fn is_waiting_for_permit(&self) -> bool {
-        matches!(
-            self.stage,
-            Stage::Waiting {
-                awaited: Awaited::Permit,
-                ..
-            }
-        )
+    /// Whether the client waits in the backend queue with this ticket.
+    pub(crate) fn has_ticket(&self, ticket: Ticket) -> bool {
+        matches!(&self.stage, Stage::Queued(queued) if queued.ticket == ticket)
     }
 
     pub(crate) fn accepted_at(&self) -> Time {
         self.accepted_at
     }
 
-    /// Ends the wait for a usable backend and tries all backends again.
+    /// Lets a client that waits for a verdict try all backends again.
     pub(crate) fn connect_again(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        let Stage::AwaitingVerdict { queued_for, .. } = self.stage else {
+            return Outcome::Wait;
+        };
         context.counters(self.service).waiting.subtract_one();
-        if matches!(
-            self.stage,
-            Stage::Waiting {
-                awaited: Awaited::Retry,
-                ..
-            }
-        ) {
-            context.count_retry(self.service, self.record.as_deref_mut());
-        }
-        self.begin_selection(context);
-        self.connect(slot, context)
+        context.count_retry(self.service, self.record.as_deref_mut());
+        self.begin_selection(queued_for, context);
+        self.connect(None, slot, context)
     }
 
-    fn begin_selection(&mut self, context: &WorkerContext) {
+    fn begin_selection(&mut self, queued_for: Duration, context: &WorkerContext) {
         let selection =
             context.select_backend(self.service, self.accepted_at, || self.client_address());
-        let pools_version = context.pools_version;
+        let pools_version = context.pools.version;
         self.stage = Stage::Connecting(Box::new(Connecting {
             selection,
             attempt: None,
             pools_version,
+            queued_for,
         }));
     }
 
-    /// Waits for a usable backend, unless the client or its service has been without one for too
-    /// long.
-    fn wait_for_backend(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+    /// Pauses until the next attempts, unless the health checks have had their time.
+    #[cold]
+    fn await_verdict(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let Stage::Connecting(connecting) = &self.stage else {
             return Outcome::Wait;
         };
-        let unserved_since = context.pools.unserved_since(self.service);
-        let since = unserved_since.map_or(self.accepted_at, |at| at.min(self.accepted_at));
-        let timeouts = context.timeouts(self.service);
-        let (awaited, until) = if connecting.selection.awaits_permit(&context.pools) {
-            (Awaited::Permit, since + timeouts.queue)
-        } else if connecting.selection.is_retry() {
-            (
-                Awaited::Retry,
-                (self.accepted_at + context.retry_time(self.service))
-                    .min(context.now + RETRY_PAUSE),
-            )
-        } else {
-            (Awaited::Backend, since + timeouts.queue)
-        };
-        let is_new = self.accepted_at == context.now;
-        if context.now >= until || is_new && context.pools.is_down(self.service) {
+        let queued_for = connecting.queued_for;
+        let deadline = self.verdict_deadline(queued_for, context);
+        if context.now >= deadline {
             return self.reject_without_backend(context);
         }
         if self.client.has_left() {
             return CLIENT_GONE;
         }
-        let has_new_pools = connecting.pools_version != context.pools_version;
+        let has_new_pools = connecting.pools_version != context.pools.version;
+        let retry_at = deadline.min(context.now + RETRY_PAUSE);
+        self.stage = Stage::AwaitingVerdict {
+            retry_at,
+            queued_for,
+        };
         context.counters(self.service).waiting.add(1);
-        self.stage = Stage::Waiting { until, awaited };
+        context.has_retrying_clients = true;
         // A backend that has failed for this client may have returned since.
         if has_new_pools {
             self.connect_again(slot, context)
         } else {
             Outcome::Wait
+        }
+    }
+
+    fn verdict_deadline(&self, queued_for: Duration, context: &WorkerContext) -> Time {
+        self.accepted_at + queued_for + context.retry_time(self.service)
+    }
+
+    /// Waits for a place at a backend. A new client of a service that is down doesn't wait.
+    #[cold]
+    fn join_queue(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        if self.accepted_at == context.now && context.pools.is_down(self.service) {
+            return self.reject_without_backend(context);
+        }
+        if self.client.has_left() {
+            return CLIENT_GONE;
+        }
+        let Stage::Connecting(connecting) = std::mem::replace(&mut self.stage, Stage::Accepted)
+        else {
+            return Outcome::Close(CloseReason::Cut);
+        };
+        let ticket = context.ticket(self.accepted_at, self.client.tag, slot);
+        let demand = connecting.selection.demand(&context.pools);
+        context
+            .backend_queue(self.service)
+            .join(ticket, demand.clone());
+        context.counters(self.service).waiting.add(1);
+        self.stage = Stage::Queued(Box::new(Queued {
+            connecting,
+            since: context.now,
+            ticket,
+            demand,
+        }));
+        self.renew_demand(context);
+        context.serve_backend_queue(self.service);
+        Outcome::Wait
+    }
+
+    /// Adapts a queued client to new pools. A backend that has failed for it may have returned, and
+    /// a sticky client may belong to another one.
+    fn renew_demand(&mut self, context: &WorkerContext) {
+        let pools = &context.pools;
+        let client = pools
+            .needs_address(self.service)
+            .then(|| self.client_address());
+        if let Stage::Queued(queued) = &mut self.stage
+            && queued.connecting.pools_version != pools.version
+        {
+            let address = client.flatten().map(|client| client.ip());
+            let selection = BackendSelection::new(self.service, 0, address);
+            let before = std::mem::replace(&mut queued.demand, selection.demand(pools));
+            queued.connecting.selection = selection;
+            queued.connecting.pools_version = pools.version;
+            context.backend_queue(self.service).change_demand(
+                queued.ticket,
+                &before,
+                queued.demand.clone(),
+            );
+        }
+    }
+
+    /// Clients don't pile up at a service without any backend: there the timeout counts from the
+    /// loss of the last one.
+    #[cold]
+    fn queue_deadline(&self, queued: &Queued, context: &WorkerContext) -> Time {
+        let since = match context.pools.unserved_since(self.service) {
+            Some(unserved_since) => unserved_since.min(self.accepted_at),
+            None => queued.since - queued.connecting.queued_for,
+        };
+        since + context.timeouts(self.service).queue
+    }
+
+    /// Connects a queued client to the backend at which a place is reserved for it.
+    pub(crate) fn take_place(
+        &mut self,
+        place: BackendPlace,
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Outcome {
+        if let Stage::Queued(queued) = &self.stage
+            && place.pools_version < context.pools.version
+        {
+            // The other worker had older pools, so its choice may be a former primary.
+            context
+                .backend_queue(self.service)
+                .join(queued.ticket, queued.demand.clone());
+            drop(place);
+            context.serve_backend_queue(self.service);
+            return Outcome::Wait;
+        }
+        self.connect_from_queue((place.target, place.permit), slot, context)
+    }
+
+    fn connect_from_queue(
+        &mut self,
+        chosen: (PoolTarget, BackendPermit),
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Outcome {
+        let Stage::Queued(mut queued) = std::mem::replace(&mut self.stage, Stage::Accepted) else {
+            return Outcome::Close(CloseReason::Cut);
+        };
+        context
+            .backend_queue(self.service)
+            .leave(queued.ticket, &queued.demand);
+        context.counters(self.service).waiting.subtract_one();
+        queued.connecting.queued_for += context.now.since(queued.since);
+        self.stage = Stage::Connecting(queued.connecting);
+        self.connect(Some(chosen), slot, context)
+    }
+
+    /// Applies the timeout of a client that waits for a place or for a verdict.
+    #[cold]
+    fn check_wait(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        if self
+            .deadline(context)
+            .is_some_and(|deadline| context.now < deadline)
+        {
+            return Outcome::Wait;
+        }
+        match self.stage {
+            Stage::AwaitingVerdict {
+                retry_at,
+                queued_for,
+            } if retry_at < self.verdict_deadline(queued_for, context) => {
+                self.connect_again(slot, context)
+            }
+            Stage::Queued(ref mut queued) => {
+                // A slow first check must not keep the client from the other backends.
+                queued.connecting.selection.skip_unchecked();
+                match queued.connecting.selection.next(&context.pools) {
+                    Some(chosen) => self.connect_from_queue(chosen, slot, context),
+                    None => self.reject_without_backend(context),
+                }
+            }
+            _ => self.reject_without_backend(context),
         }
     }
 
@@ -615,16 +736,36 @@ impl Connection {
         Outcome::Close(CloseReason::Rejected(Rejection::NoBackend))
     }
 
-    /// Starts an attempt to connect to the next backend.
-    fn connect(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+    /// Gives up the running attempt, and passes its place on.
+    fn abandon_attempt(&mut self, context: &WorkerContext) {
+        if let Stage::Connecting(connecting) = &mut self.stage
+            && let Some(attempt) = connecting.attempt.take()
+        {
+            attempt.abandon();
+            context.serve_backend_queue(self.service);
+        }
+    }
+
+    /// Starts an attempt to connect to the `chosen` backend, or else to the next one.
+    fn connect(
+        &mut self,
+        mut chosen: Option<(PoolTarget, BackendPermit)>,
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Outcome {
         let service = self.service;
         let Stage::Connecting(connecting) = &mut self.stage else {
             return Outcome::Wait;
         };
         let selection = &mut connecting.selection;
         loop {
-            let Some((target, permit)) = selection.next(&context.pools) else {
-                return self.wait_for_backend(slot, context);
+            let Some((target, permit)) = chosen.take().or_else(|| selection.next(&context.pools))
+            else {
+                return if selection.has_tried_all(&context.pools) {
+                    self.await_verdict(slot, context)
+                } else {
+                    self.join_queue(slot, context)
+                };
             };
             let tag = context.next_tag();
             let token = EventSource::Connection { slot, tag }.token();
@@ -661,6 +802,8 @@ impl Connection {
                 Err(StartError::Failed(reason)) => {
                     selection.exclude(target);
                     context.report_connect_failure(self.service, target, reason);
+                    drop(permit);
+                    context.serve_backend_queue(service);
                 }
             }
         }
@@ -700,7 +843,7 @@ impl Connection {
         context.connect_time(target.backend).record(duration);
         let counters = context.counters(self.service);
         counters.count_connect(duration);
-        context.retry_waiting |= counters.waiting.get() > 0;
+        context.retry_waiting |= context.has_retrying_clients && counters.waiting.get() > 0;
         let counters = context.count_connection(&target, permit);
         self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
     }
@@ -714,13 +857,13 @@ impl Connection {
         let Stage::Connecting(connecting) = &mut self.stage else {
             return Outcome::Wait;
         };
-        let Some(attempt) = connecting.attempt.take() else {
+        let Some(attempt) = &connecting.attempt else {
             return Outcome::Wait;
         };
         connecting.selection.exclude(attempt.target);
         context.report_connect_failure(self.service, attempt.target, reason);
-        attempt.abandon();
-        self.connect(slot, context)
+        self.abandon_attempt(context);
+        self.connect(None, slot, context)
     }
 
     /// Gives up an overdue attempt if another backend is left. Otherwise the attempt continues.
@@ -742,15 +885,13 @@ impl Connection {
         if !connecting.selection.exclude_slow(target, &context.pools) {
             return Outcome::Wait;
         }
-        if let Some(attempt) = connecting.attempt.take() {
-            attempt.abandon();
-        }
+        self.abandon_attempt(context);
         let waited = context.now.since(started);
         context.connect_time(backend).record(waited);
         if let Some(counters) = context.backend_counters(backend) {
             counters.count_connect_failure(ConnectFailure::Overdue);
         }
-        self.connect(slot, context)
+        self.connect(None, slot, context)
     }
 
     /// Relays data in both directions, and counts it.

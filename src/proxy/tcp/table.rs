@@ -11,10 +11,10 @@ pub(crate) struct ConnectionTable {
 }
 
 impl ConnectionTable {
-    pub(crate) fn new(max_connections: usize) -> Self {
+    pub(crate) fn new(capacity: usize) -> Self {
         // Reserved memory costs nothing: the kernel provides pages when they are written.
         Self {
-            slots: Vec::with_capacity(max_connections.min(RESERVED)),
+            slots: Vec::with_capacity(capacity.min(RESERVED)),
             free: Vec::new(),
         }
     }

@@ -158,6 +158,7 @@ impl Session {
         context: &WorkerContext,
     ) -> Result<Self, Rejection> {
         let mut selection = context.select_backend(service, since, || Some(client.address));
+        selection.skip_full();
         let backend = BackendSide::open(&mut selection, service, client, token, context)?;
         Ok(Self {
             service,

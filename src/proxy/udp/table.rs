@@ -48,8 +48,6 @@ pub(crate) struct Sessions {
     /// For each service the slots of its sessions, by [`Session::listed_at`]. A datagram doesn't
     /// move an entry. The first entry is corrected when it is needed.
     by_activity: Vec<BTreeSet<(Time, usize)>>,
-    /// How many sessions the worker may have.
-    limit: usize,
     waiting: Vec<Waiting>,
     waiting_bytes: usize,
     /// When the waiting datagrams get their next attempt.
@@ -79,10 +77,6 @@ pub(crate) fn find_listener(listeners: &[Listener], number: usize) -> Option<&Li
 }
 
 impl Sessions {
-    pub(crate) fn len(&self) -> usize {
-        self.by_client.len() + self.leaving.len()
-    }
-
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Session> {
         self.slots.iter().flatten()
     }
@@ -93,15 +87,8 @@ impl Sessions {
         &mut self,
         listener: &mut Listener,
         port: u16,
-        tcp_connections: usize,
         context: &mut WorkerContext,
     ) {
-        // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
-        let max_connections = context.config.max_connections;
-        self.limit = max_connections
-            .div_ceil(2)
-            .min(max_connections.saturating_sub(tcp_connections))
-            .min(context.config.max_sessions);
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.resize(LONGEST, 0);
         for _ in 0..DATAGRAMS_PER_TURN {
@@ -251,16 +238,22 @@ impl Sessions {
         })?;
         // Another worker can take the place that an eviction has freed.
         while !context.add_connection(service) {
-            if !self.evict(service, context) {
+            let loser = if context.is_service_full(service) {
+                service
+            } else {
+                self.largest(service)
+            };
+            if !self.evict(loser, context) {
                 self.mark_full(service, context);
                 return Err(Rejection::Resources);
             }
         }
-        if self.len() >= self.limit && !self.evict(self.largest(service), context) {
-            context.remove_connection(service);
-            self.mark_full(service, context);
-            return Err(Rejection::Resources);
+        // A worker can evict only its own sessions. One that has none may exceed this limit by one,
+        // or it would drop all its clients.
+        if context.limits.sessions.open() >= context.limits.max_sessions {
+            self.evict(self.largest(service), context);
         }
+        context.limits.sessions.add_one();
         Ok(session)
     }
 
@@ -340,6 +333,7 @@ impl Sessions {
                 .add((rejection == Rejection::Resources).into());
             self.count_rejection(session.service, rejection, context);
         }
+        context.limits.sessions.remove_one();
         session.end(end, context);
     }
 

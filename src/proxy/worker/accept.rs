@@ -1,6 +1,6 @@
 //! The listeners of a worker, and how it accepts their clients.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
@@ -59,7 +59,7 @@ impl Worker {
             udp_port,
             is_ready: false,
             has_backlog: false,
-            was_full: false,
+            tickets: VecDeque::new(),
             full_reports: ReportLimiter::default(),
         });
         Ok(())
@@ -87,10 +87,15 @@ impl Worker {
             }
             self.accept_clients();
         }
-        for listener in self
+        let closed: Vec<Listener> = self
             .listeners
             .extract_if(.., |listener| is_selected(listener))
-        {
+            .collect();
+        for listener in closed {
+            for ticket in &listener.tickets {
+                self.context.leave_accept_queue(listener.service, *ticket);
+            }
+            self.update_full(listener.service);
             // Otherwise the events continue while a new daemon has a copy of the socket.
             let _ = self
                 .poll
@@ -122,7 +127,7 @@ impl Worker {
         let is_paused = self
             .accept_paused_until
             .is_some_and(|until| until > self.context.now);
-        listener.is_ready && (listener.udp_port.is_some() || !self.is_full(listener) && !is_paused)
+        listener.is_ready && (listener.udp_port.is_some() || !is_paused)
     }
 
     /// Accepts up to [`ACCEPTS_PER_TURN`] clients from each listener.
@@ -137,6 +142,8 @@ impl Worker {
         {
             self.accept_paused_until = None;
         }
+        // Waiting clients get the places that this loop has freed before new clients do.
+        self.context.serve_accept_queue();
         self.has_ready_listener = false;
         for index in 0..self.listeners.len() {
             if !self.listeners[index].is_ready {
@@ -144,12 +151,7 @@ impl Worker {
             }
             if let Some(port) = self.listeners[index].udp_port {
                 let sessions = self.sessions.get_or_insert_default();
-                sessions.receive_datagrams(
-                    &mut self.listeners[index],
-                    port,
-                    self.connections.len(),
-                    &mut self.context,
-                );
+                sessions.receive_datagrams(&mut self.listeners[index], port, &mut self.context);
                 self.has_ready_listener |= self.listeners[index].is_ready;
                 continue;
             }
@@ -158,45 +160,76 @@ impl Worker {
                 if self.accept_paused_until.is_some() || !self.listeners[index].is_ready {
                     break;
                 }
-                let is_full = self.is_full(&self.listeners[index]);
-                let was_full = std::mem::replace(&mut self.listeners[index].was_full, is_full);
-                if is_full != was_full {
-                    self.context
-                        .counters(self.listeners[index].service)
-                        .set_full(is_full);
-                    self.context.shared.accept_pauses.add(is_full.into());
-                    if is_full {
-                        self.report_full(index);
-                    }
+                let listener = &self.listeners[index];
+                // The connection is counted before the accept, because the other workers share the limits.
+                if listener.tickets.is_empty() && self.context.add_connection(listener.service) {
+                    self.accept_client(index, has_waited);
+                } else {
+                    self.queue_clients(index);
                 }
-                if is_full {
-                    break;
-                }
-                self.accept_client(index, has_waited);
             }
             self.listeners[index].has_backlog = self.listeners[index].is_ready;
             self.has_ready_listener |= self.listeners[index].is_ready;
         }
     }
 
-    /// Whether the worker or the listener's service has reached its limit of connections.
-    fn is_full(&self, listener: &Listener) -> bool {
-        self.connections.len() + self.sessions.as_ref().map_or(0, |sessions| sessions.len())
-            >= self.context.config.max_connections
-            || self.context.is_service_full(listener.service)
+    /// Gives each new client of a listener a ticket for the accept queue.
+    #[cold]
+    fn queue_clients(&mut self, index: usize) {
+        self.report_full(index);
+        let listener = &mut self.listeners[index];
+        listener.is_ready = false;
+        let had_tickets = !listener.tickets.is_empty();
+        for _ in listener.tickets.len()..listener.queue_length() {
+            let ticket = self
+                .context
+                .join_accept_queue(listener.service, listener.number);
+            listener.tickets.push_back(ticket);
+        }
+        if !had_tickets && !listener.tickets.is_empty() {
+            self.context.counters(listener.service).set_full(true);
+            self.context.shared.accept_pauses.add(1);
+        }
     }
 
-    /// Reports the source of more than half of the connections that fill the worker, or else the
-    /// service. Large numbers of connections are sampled.
+    /// Accepts the first client of the listener with this number. A place is reserved for it.
+    pub(super) fn accept_queued_client(&mut self, service: ServiceIndex, number: usize) {
+        let found = self
+            .listeners
+            .binary_search_by_key(&number, |listener| listener.number);
+        let Ok(index) = found else {
+            self.context.remove_connection(service);
+            return;
+        };
+        self.listeners[index].tickets.pop_front();
+        if self.listeners[index].tickets.is_empty() {
+            self.update_full(service);
+        }
+        // If the accept fails, the client is left without a ticket, and no event follows.
+        self.listeners[index].is_ready = true;
+        self.has_ready_listener = true;
+        self.accept_client(index, true);
+    }
+
+    /// Publishes whether clients of the service wait at a listener of this worker.
+    fn update_full(&self, service: ServiceIndex) {
+        let has_tickets =
+            |listener: &Listener| listener.service == service && !listener.tickets.is_empty();
+        let is_full = self.listeners.iter().any(has_tickets);
+        self.context.counters(service).set_full(is_full);
+    }
+
+    /// Reports the source of more than half of the connections that fill the service, or else the
+    /// node. This worker's connections are the sample.
     fn report_full(&mut self, index: usize) {
         let listener = &mut self.listeners[index];
         if !listener.full_reports.is_due(self.context.now) {
             return;
         }
         let service = listener.service;
-        let is_worker_full = self.connections.len() >= self.context.config.max_connections;
+        let is_node_full = !self.context.is_service_full(service);
         let active = self.context.counters(service).active.get() as usize;
-        let count = if is_worker_full {
+        let count = if is_node_full {
             self.connections.len()
         } else {
             active
@@ -204,7 +237,7 @@ impl Worker {
         let selected = self
             .connections
             .iter()
-            .filter(|connection| is_worker_full || connection.service == service);
+            .filter(|connection| is_node_full || connection.service == service);
         let mut sources: HashMap<Source, usize> = HashMap::new();
         for source in selected
             .step_by(count.div_ceil(SAMPLED_SOURCES).max(1))
@@ -227,16 +260,12 @@ impl Worker {
         }
     }
 
-    /// `has_waited` means that the client may have been in the queue for long.
+    /// Accepts a client whose connection is counted already. `has_waited` means that the client may
+    /// have been in the queue for long.
     fn accept_client(&mut self, index: usize, has_waited: bool) {
         let listener = &mut self.listeners[index];
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let service = listener.service;
-        // Counted before the accept, because the other workers share the limit. Above it, the
-        // client stays in the kernel's queue.
-        if !self.context.add_connection(service) {
-            return;
-        }
         let accepted = rustix::net::accept_with(&listener.socket, flags);
         if accepted.is_err() {
             self.context.remove_connection(service);

@@ -7,17 +7,17 @@ mod timers;
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::{Arc, Mutex, TryLockError, mpsc};
 use std::time::Duration;
 
-use mio::{Events, Poll, Waker};
+use mio::{Events, Poll};
 use socket2::Socket;
 
 use self::inbox::{WorkerInbox, is_closed};
 use self::spin::{LoopStats, Spin};
 use self::timers::Timers;
-use crate::context::service_table::WorkerPlan;
-use crate::context::{WorkerConfig, WorkerContext, WorkerShared};
+use crate::context::WorkerContext;
+use crate::context::admission::Admission;
 use crate::model::clock::now;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
@@ -34,6 +34,8 @@ pub(crate) struct Worker {
     poll: Poll,
     /// The worker only tries to lock it, and only after it was woken.
     inbox: Arc<Mutex<WorkerInbox>>,
+    /// The places for this worker's waiting clients.
+    admissions: mpsc::Receiver<Admission>,
     /// Ordered by their numbers.
     listeners: Vec<Listener>,
     /// False if no listener is ready. That saves the search through a range of ports.
@@ -44,51 +46,47 @@ pub(crate) struct Worker {
     /// `None` until the first datagram of a UDP service.
     sessions: Option<Box<Sessions>>,
     /// Slots of connections that can continue immediately.
-    queue: VecDeque<usize>,
+    run_queue: VecDeque<usize>,
     /// Unfinished lists of the connections. Each one advances when the worker reads its inbox.
     listings: Vec<Listing>,
     context: WorkerContext,
     /// Set while file descriptors or memory are exhausted.
     accept_paused_until: Option<Time>,
-    /// When to look for free permits at backends while clients wait for one.
-    next_permit_check: Time,
     /// Set when the worker stops. It then cuts the connections that are still open.
     stop_at: Option<Time>,
     spin: Spin,
 }
 
 impl Worker {
-    /// Also returns the waker that makes the worker read its inbox.
     pub(crate) fn new(
-        config: Arc<WorkerConfig>,
-        shared: Arc<WorkerShared>,
+        poll: Poll,
+        context: WorkerContext,
         inbox: Arc<Mutex<WorkerInbox>>,
-        plan: WorkerPlan,
+        admissions: mpsc::Receiver<Admission>,
         listeners: Vec<(ServiceIndex, Socket)>,
-    ) -> io::Result<(Self, Waker)> {
-        let poll = Poll::new()?;
-        let waker = Waker::new(poll.registry(), EventSource::Inbox.token())?;
+    ) -> io::Result<Self> {
+        let usual_share = context.limits.max_connections / context.limits.workers.len();
         let mut worker = Self {
+            poll,
+            inbox,
+            admissions,
             listeners: Vec::with_capacity(listeners.len()),
             has_ready_listener: false,
             next_listener: 0,
-            connections: ConnectionTable::new(config.max_connections),
+            connections: ConnectionTable::new(usual_share),
             timers: Timers::new(),
             sessions: None,
-            queue: VecDeque::new(),
+            run_queue: VecDeque::new(),
             listings: Vec::new(),
+            context,
             accept_paused_until: None,
-            next_permit_check: Time::ZERO,
             stop_at: None,
             spin: Spin::default(),
-            context: WorkerContext::new(poll.registry().try_clone()?, config, shared, plan),
-            poll,
-            inbox,
         };
         for (service, socket) in listeners {
             worker.add_listener(service, socket)?;
         }
-        Ok((worker, waker))
+        Ok(worker)
     }
 
     /// The event loop. Returns after the worker was stopped and all connections are closed.
@@ -137,12 +135,13 @@ impl Worker {
             }
             if inbox_changed {
                 self.read_inbox();
+                self.admit_clients();
             }
             // A connection that enters the queue again waits for the next loop, so it can't starve
             // the others.
-            for _ in 0..self.queue.len() {
-                if let Some(slot) = self.queue.pop_front() {
-                    self.advance_queued(slot);
+            for _ in 0..self.run_queue.len() {
+                if let Some(slot) = self.run_queue.pop_front() {
+                    self.advance_runnable(slot);
                 }
             }
             self.check_timeouts();
@@ -150,20 +149,12 @@ impl Worker {
                 sessions.check_timeouts(&mut self.context);
             }
             if std::mem::take(&mut self.context.retry_waiting) {
-                self.retry_waiting_clients(|_| true);
-            } else if self.context.has_clients_waiting_for_permits()
-                && self.context.now >= self.next_permit_check
-            {
-                self.next_permit_check = self.context.now + PERMIT_CHECK_INTERVAL;
-                let pools = Arc::clone(&self.context.pools);
-                self.retry_waiting_clients(|connection| {
-                    connection.is_waiting_for_permit()
-                        && pools.has_backend_below_limit(connection.service)
-                });
+                self.retry_waiting_clients();
             }
             if self.has_ready_listener {
                 self.accept_clients();
             }
+            self.context.serve_accept_queue();
             if self.has_stopped() {
                 return;
             }
@@ -199,26 +190,19 @@ impl Worker {
 
     /// Time until the worker has something to do without an event.
     fn sleep_timeout(&self) -> Duration {
-        if !self.queue.is_empty() {
+        if !self.run_queue.is_empty() {
             return Duration::ZERO;
         }
-        // The connections of other workers can end without an event here.
-        let mut waits_for_permit = self.context.has_clients_waiting_for_permits();
-        if self.has_ready_listener {
-            for listener in self.listeners.iter().filter(|listener| listener.is_ready) {
-                if self.can_accept(listener) {
-                    return Duration::ZERO;
-                }
-                waits_for_permit |= self.context.is_service_full(listener.service);
-            }
+        if self.has_ready_listener
+            && self
+                .listeners
+                .iter()
+                .any(|listener| self.can_accept(listener))
+        {
+            return Duration::ZERO;
         }
         let now = self.context.now;
-        let mut until = now
-            + if waits_for_permit {
-                PERMIT_CHECK_INTERVAL
-            } else {
-                MAX_SLEEP
-            };
+        let mut until = now + MAX_SLEEP;
         let mut limit_to = |at: Option<Time>| until = at.map_or(until, |at| at.min(until));
         limit_to(self.timers.next());
         limit_to(self.accept_paused_until);
@@ -259,9 +243,12 @@ impl Worker {
         if let Some(pools) = pools {
             let has_other_endpoints = pools.has_other_endpoints(&self.context.pools);
             self.context.set_pools(pools);
-            if has_other_endpoints {
+            if has_other_endpoints || self.context.has_waiting_clients() {
                 self.follow_pools();
             }
+            // Clients that wait for a verdict have arrived before those in the run_queue.
+            self.retry_waiting_clients();
+            self.context.serve_backend_queues();
             if let Some(sessions) = &mut self.sessions {
                 sessions.follow_pools(&self.context);
             }
@@ -343,12 +330,12 @@ impl Worker {
         }
     }
 
-    fn advance_queued(&mut self, slot: usize) {
+    fn advance_runnable(&mut self, slot: usize) {
         // The slot may have a new connection by now.
         if let Some(connection) = self.connections.get_mut(slot)
-            && connection.is_queued
+            && connection.is_runnable
         {
-            connection.is_queued = false;
+            connection.is_runnable = false;
             self.advance(slot);
         }
     }
@@ -362,11 +349,45 @@ impl Worker {
         }
     }
 
-    /// The clients that have waited longest come first.
-    fn retry_waiting_clients(&mut self, is_selected: impl Fn(&Connection) -> bool) {
+    /// Gives the waiting clients the places that are reserved for them.
+    #[cold]
+    fn admit_clients(&mut self) {
+        // Places that arrive during this call wait for the next loop, so they can't starve the
+        // open connections.
+        let admissions: Vec<Admission> = self.admissions.try_iter().collect();
+        for Admission {
+            service,
+            ticket,
+            backend,
+        } in admissions
+        {
+            let Some(place) = backend else {
+                self.accept_queued_client(service, ticket.slot);
+                continue;
+            };
+            match self.connections.get_mut(ticket.slot) {
+                Some(connection) if connection.has_ticket(ticket) => {
+                    let outcome = connection.take_place(place, ticket.slot, &mut self.context);
+                    self.apply(ticket.slot, outcome);
+                }
+                Some(_) | None => {
+                    drop(place);
+                    self.context.serve_backend_queue(service);
+                }
+            }
+        }
+    }
+
+    /// Starts the next attempt of each client that waits for a verdict, in the order of arrival.
+    #[cold]
+    fn retry_waiting_clients(&mut self) {
+        if !std::mem::take(&mut self.context.has_retrying_clients) {
+            return;
+        }
         let waiting = (0..self.connections.slots()).filter_map(|slot| {
             let connection = self.connections.get(slot)?;
-            (connection.is_waiting() && is_selected(connection))
+            connection
+                .awaits_verdict()
                 .then(|| (connection.accepted_at(), slot))
         });
         let mut waiting: Vec<(Time, usize)> = waiting.collect();
@@ -390,9 +411,9 @@ impl Worker {
                 if let Some(deadline) = connection.deadline(&self.context) {
                     self.timers.set(slot, deadline);
                 }
-                if outcome == Outcome::Continue && !connection.is_queued {
-                    connection.is_queued = true;
-                    self.queue.push_back(slot);
+                if outcome == Outcome::Continue && !connection.is_runnable {
+                    connection.is_runnable = true;
+                    self.run_queue.push_back(slot);
                 }
             }
             Outcome::Close(end) => {
@@ -440,9 +461,6 @@ impl Worker {
 }
 
 const EVENTS_PER_LOOP: usize = 1024;
-
-/// How often a worker looks for a free permit while clients wait for one.
-const PERMIT_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A worker wakes up at least this often. Its loop count then shows that it is not stuck.
 const MAX_SLEEP: Duration = Duration::from_secs(1);

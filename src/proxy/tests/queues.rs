@@ -1,0 +1,142 @@
+//! Limits and their queues with many workers.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use super::harness::{
+    Backend, LONG, LONG_TIMEOUTS, Service, Setup, connect, exchange_byte, read_to_end, refusing,
+    reset, settings, targets, wait_until,
+};
+use crate::{Pool, PoolTarget};
+use chinthe_config::{self as config, Timeouts};
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Limit {
+    Node,
+    Service,
+    Backend,
+}
+
+const LIMITS: [Limit; 3] = [Limit::Node, Limit::Service, Limit::Backend];
+
+/// Starts eight workers. `limit` allows so many connections to `backend`.
+fn start(limit: Limit, places: usize, backend: &Backend) -> Service {
+    let of = |kind| (limit == kind).then_some(places);
+    let setup = Setup {
+        workers: 8,
+        timeouts: Timeouts {
+            queue: LONG,
+            ..LONG_TIMEOUTS
+        },
+        settings: config::Proxy {
+            max_connections: of(Limit::Node),
+            ..settings()
+        },
+        service_max_connections: of(Limit::Service),
+        ..Setup::default()
+    };
+    let service = setup.start(&[(backend.address, 1)]);
+    service.set_pool(&pool(backend, of(Limit::Backend)));
+    service
+}
+
+fn pool(backend: &Backend, max_connections: Option<usize>) -> Pool {
+    let mut targets = targets(&[(backend.address, 1)]);
+    targets[0].max_connections = max_connections;
+    Pool {
+        targets,
+        ..Pool::default()
+    }
+}
+
+#[test]
+fn no_client_waits_below_a_limit() {
+    for limit in LIMITS {
+        let echo = Backend::echo();
+        let service = start(limit, 40, &echo);
+        let mut clients: Vec<_> = (0..40).map(|_| service.connect()).collect();
+        clients.iter_mut().for_each(exchange_byte);
+    }
+}
+
+#[test]
+fn clients_that_wait_at_a_limit_are_served_in_the_order_of_their_arrival() {
+    for limit in LIMITS {
+        let (backend, connections) = Backend::manual();
+        let service = start(limit, 1, &backend);
+        let pool = pool(&backend, (limit == Limit::Backend).then_some(1));
+        let arrive = |number| {
+            let mut client = service.connect();
+            client.write_all(&[number]).unwrap();
+            // Each worker has noticed the client afterwards. New pools must not change the order.
+            service.set_pool(&pool);
+            client
+        };
+        let clients: Vec<TcpStream> = (0..20).map(arrive).collect();
+        for (expected, _client) in (0..).zip(clients) {
+            let mut number = [0];
+            let mut connection = connections.recv_timeout(LONG).unwrap();
+            connection.read_exact(&mut number).unwrap();
+            assert_eq!(number, [expected], "{limit:?}");
+            assert!(connections.try_recv().is_err(), "{limit:?} is exceeded");
+        }
+    }
+}
+
+#[test]
+fn clients_that_give_up_in_a_queue_take_no_place_with_them() {
+    for limit in LIMITS {
+        let echo = Backend::echo();
+        let service = start(limit, 3, &echo);
+        let address = service.address;
+        let visit = || {
+            for _ in 0..40 {
+                let impatient = connect(address);
+                let mut patient = connect(address);
+                reset(impatient);
+                exchange_byte(&mut patient);
+            }
+        };
+        std::thread::scope(|scope| (0..8).for_each(|_| drop(scope.spawn(visit))));
+        let mut clients = [(); 3].map(|()| service.connect());
+        clients.iter_mut().for_each(exchange_byte);
+        wait_until(|| {
+            let counters = service.service_counters();
+            (counters.waiting, counters.full_workers) == (0, 0)
+        });
+    }
+}
+
+#[test]
+fn a_limit_that_is_not_reached_does_not_shorten_the_wait_for_a_verdict() {
+    let (primary, _socket) = refusing();
+    let backup = Backend::greeting("backup");
+    let backends = [(primary, 1), (backup.address, 1)];
+    let service = Service::start(&backends);
+    let limited = |index: usize| PoolTarget {
+        max_connections: Some(1000),
+        ..targets(&backends)[index]
+    };
+    service.set_pool(&Pool {
+        fallback: vec![limited(0)],
+        verdict_time: Duration::from_secs(60),
+        ..Pool::default()
+    });
+    let clients = [1, 2, 3].map(|count| {
+        let client = service.connect();
+        wait_until(|| {
+            let counters = service.service_counters();
+            counters.waiting + counters.turned_away() == count
+        });
+        client
+    });
+    service.set_pool(&Pool {
+        targets: vec![limited(1)],
+        ..Pool::default()
+    });
+    assert_eq!(
+        clients.map(|mut client| read_to_end(&mut client)),
+        ["backup"; 3]
+    );
+}
