@@ -13,8 +13,8 @@
 //!
 //! 1. The worker accepts the client and chooses a backend by weight (`balance`).
 //! 2. It connects to the backend. If that fails or takes much longer than usual, it tries the next
-//!    backend. If none is left, it repeats the attempts up to the connect timeout. Without a usable
-//!    backend the client waits, up to the queue timeout (`tcp`).
+//!    backend; a sticky client waits for a slow one. If none is left, it repeats the attempts until
+//!    the health checks have decided. Without a free place the client waits in a queue (`tcp`).
 //! 3. It relays each direction on its own, through a buffer or, for large transfers, within the
 //!    kernel (`socket`). It reads nothing more until the last piece is written, so a slow reader
 //!    slows its sender down.

@@ -10,6 +10,7 @@ mod queues;
 mod relay;
 mod replan;
 mod source_limits;
+mod sticky;
 mod stress;
 mod transfers;
 mod waiting;

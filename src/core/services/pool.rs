@@ -4,7 +4,7 @@
 //! and to a backup only while no earlier backend counts as up.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::{Backend, Endpoint, Service};
@@ -12,6 +12,9 @@ use crate::model::{
     AdminState, BackendAddress, BackendId, Balance, MemberId, ProxyHeader, ServiceId,
     ServiceSettings, Verdict,
 };
+
+/// The address of a target whose name is not resolved yet.
+const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The backends that may receive new connections, per service. A service without an entry has none.
 pub type Pools = BTreeMap<ServiceId, Pool>;
@@ -103,6 +106,9 @@ pub struct PoolTarget {
     pub backend: BackendId,
     /// Where the backend listens.
     pub address: SocketAddr,
+    /// How many earlier endpoints of the service have the same IP address. `balance = "source"`
+    /// hashes this number instead of the port, so that a client gets one server on all ports.
+    pub instance: u16,
     /// Relative share of the new connections.
     pub weight: u16,
     /// How many connections this address may have at once, over all workers. `None` means no limit.
@@ -121,6 +127,7 @@ impl PoolTarget {
         Self {
             backend,
             address,
+            instance: 0,
             weight,
             max_connections: None,
             proxy_header: None,
@@ -153,7 +160,7 @@ impl Service {
         let mut groups = self.groups();
         let chosen = groups
             .by_ref()
-            .map(|group| pool_of(&group, balance))
+            .map(|group| pool_of(&group, settings))
             .find(|pool| {
                 !pool.targets.is_empty() || !pool.fallback.is_empty() || pool.has_unchecked
             })
@@ -210,7 +217,10 @@ impl Service {
             .partition(|backend| in_use.contains(&backend.id()));
         let may_replace =
             |backend: &&Backend| backend.admin() == AdminState::Ready && backend.weight() > 0;
-        if !others.iter().any(may_replace) {
+        // A sticky client uses one target, so each other one can replace it.
+        let has_next_target =
+            pool.balance.is_sticky() && pool.targets.len() + pool.fallback.len() > 1;
+        if !has_next_target && !others.iter().any(may_replace) {
             return Duration::ZERO;
         }
         let times = used.iter().map(|backend| backend.settings().verdict_time);
@@ -240,7 +250,13 @@ impl Service {
     }
 }
 
-fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
+fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
+    let balance = service.balance;
+    let instances = if balance.needs_client_address() {
+        number_instances(backends)
+    } else {
+        BTreeMap::new()
+    };
     let mut targets = Vec::new();
     let mut fallback = Vec::new();
     let mut has_unchecked = false;
@@ -248,6 +264,7 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
         let settings = backend.settings();
         has_unchecked |= backend.is_unchecked();
         let target = |address| PoolTarget {
+            instance: instances.get(&(address, settings.id)).copied().unwrap_or(0),
             max_connections: backend.max_connections(address),
             proxy_header: settings.proxy_header,
             ..PoolTarget::new(settings.id, address, backend.weight())
@@ -258,8 +275,12 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
             BackendAddress::Fixed(address) if settings.has_no_check && backend.is_unchecked() => {
                 vec![(address, 1.0, false)]
             }
+            _ if balance.needs_client_address() => hashed_parts(backend, service.is_udp),
             _ => parts(backend, balance),
         };
+        let mut last_resorts = backend.last_resorts();
+        last_resorts.retain(|address| parts.iter().all(|(target, ..)| target != address));
+        fallback.extend(last_resorts.into_iter().map(target));
         for (address, part, is_unchecked) in parts {
             has_unchecked |= is_unchecked;
             targets.push((
@@ -270,13 +291,10 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
                 part * f64::from(backend.weight()),
             ));
         }
-        if !balance.waits_for_verdict() {
-            fallback.extend(backend.last_resorts().into_iter().map(target));
-        }
     }
     Pool {
         balance,
-        targets: with_whole_weights(&targets),
+        targets: with_whole_weights(&targets, balance),
         fallback,
         has_unchecked,
         ..Pool::default()
@@ -285,9 +303,8 @@ fn pool_of(backends: &[&Backend], balance: Balance) -> Pool {
 
 /// The addresses of a backend, each with its fraction of the weight and whether it is unchecked.
 ///
-/// With `balance = "first"` or `"source"` each client belongs to one address. Unchecked addresses
-/// stay in the list then, so that it doesn't matter which check ends first. With `"first"` an
-/// ejected address stays in the list, too.
+/// With `balance = "first"` unchecked addresses stay in the list, so that it doesn't matter which
+/// check ends first. An ejected address stays, too.
 fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     let keeps_places = balance.is_sticky() && backend.admin() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
@@ -307,9 +324,7 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
             .filter(|endpoint| is_unchecked(endpoint))
             .count()) as f64;
     let part = |endpoint: &Endpoint| {
-        let address = endpoint
-            .address()
-            .unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
+        let address = endpoint.address().unwrap_or(UNRESOLVED);
         match checked.iter().find(|(known, _)| *known == address) {
             Some((_, part)) => Some((address, part * (checked.len() as f64 / all), false)),
             None => is_unchecked(endpoint).then_some((address, 1.0 / all, true)),
@@ -318,8 +333,54 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     endpoints.filter_map(part).collect()
 }
 
+/// The result of [`parts`] for `balance = "source"`. An address keeps its clients while it is
+/// unchecked or ejected. Only UDP leaves an ejected one, because most sessions don't get the ICMP
+/// error. An address that is down doesn't pass its fraction on to the others: they would draw
+/// clients from healthy servers.
+fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<(SocketAddr, f64, bool)> {
+    let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
+        _ if backend.admin() != AdminState::Ready => false,
+        Verdict::Up if is_udp => endpoint.is_used(),
+        Verdict::Up => endpoint.accepts_connections(),
+        Verdict::Unknown => true,
+        Verdict::Down => false,
+    };
+    let endpoints = backend.endpoints().iter();
+    let priorities = endpoints
+        .clone()
+        .filter(has_clients)
+        .map(|endpoint| endpoint.priority);
+    let best = priorities.min();
+    let preferred = endpoints.filter(|endpoint| Some(endpoint.priority) == best);
+    let shares: f64 = preferred
+        .clone()
+        .map(|endpoint| f64::from(endpoint.share))
+        .sum();
+    let part = |endpoint: &Endpoint| {
+        let address = endpoint.address().unwrap_or(UNRESOLVED);
+        let fraction = f64::from(endpoint.share) / shares * endpoint.part();
+        (address, fraction, endpoint.verdict() == Verdict::Unknown)
+    };
+    preferred.filter(has_clients).map(part).collect()
+}
+
+/// The [`PoolTarget::instance`] of each endpoint. Those that are down count too, so that the others
+/// keep their numbers.
+fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
+    let mut counts = BTreeMap::<IpAddr, u16>::new();
+    let mut instances = BTreeMap::new();
+    for backend in backends {
+        for address in backend.endpoints().iter().filter_map(Endpoint::address) {
+            let count = counts.entry(address.ip()).or_default();
+            instances.insert((address, backend.id()), *count);
+            *count = count.saturating_add(1);
+        }
+    }
+    instances
+}
+
 /// Scales fractional weights to integers, which the proxy needs.
-fn with_whole_weights(targets: &[(PoolTarget, f64)]) -> Vec<PoolTarget> {
+fn with_whole_weights(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<PoolTarget> {
     /// The largest weight after scaling. 240 has many divisors, so that a backend with two to six
     /// addresses gets exactly as many connections as one with one address.
     const LARGEST: f64 = 240.0;
@@ -328,7 +389,15 @@ fn with_whole_weights(targets: &[(PoolTarget, f64)]) -> Vec<PoolTarget> {
         .map(|(.., weight)| *weight)
         .fold(0.0, f64::max);
     let is_whole = targets.iter().all(|(.., weight)| weight.fract() == 0.0);
-    let scale = if is_whole { 1.0 } else { LARGEST / largest };
+    let scale = if balance.needs_client_address() {
+        // A scale that depends on the other targets would round differently when one of them fails, and
+        // move clients between healthy servers. A configured weight is 256 at most, so the result fits.
+        LARGEST
+    } else if is_whole {
+        1.0
+    } else {
+        LARGEST / largest
+    };
     let target = |(target, weight): &(PoolTarget, f64)| PoolTarget {
         weight: (weight * scale).round().max(1.0) as u16,
         ..*target

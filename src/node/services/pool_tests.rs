@@ -136,6 +136,67 @@ fn with_first_an_ejected_backend_keeps_its_place() {
     assert_eq!(offered(&core, &config), [2, 3].map(address));
 }
 
+#[test]
+fn a_sticky_client_waits_for_the_verdict_also_if_all_backends_have_limits() {
+    for balance in ["first", "source"] {
+        let (_, mut core) =
+            three_backends(&format!("balance = '{balance}'"), ", max_connections = 9");
+        check(&mut core, 1, false);
+        assert!(
+            core.pools()
+                .values()
+                .all(|pool| !pool.verdict_time.is_zero())
+        );
+    }
+}
+
+#[test]
+fn with_source_the_failure_of_one_server_changes_no_other_target() {
+    let (config, _, mut core) = example::started(
+        "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\n\
+         balance = 'source'\ncheck = { fall = 1 }\n\
+         backend = [{ name = 'many', address = 'many.example:80', weight = 7 }, \
+         { name = 'one', address = '192.0.2.1:80' }]",
+    );
+    let [many, one] = [0, 1].map(|index| config.services[0].backends[index].id);
+    let resolved = |host| ResolvedAddress {
+        priority: 0,
+        address: address(host),
+        share: 1,
+    };
+    let lookup = Input::Resolved {
+        failure: None,
+        backend: many,
+        name: "many.example:80".into(),
+        addresses: [1, 2, 3].map(resolved).into(),
+    };
+    let result = |backend, host, failure| Input::HealthChecked {
+        backend,
+        address: Some(address(host)),
+        failure,
+    };
+    let mut targets_after = |input| {
+        core.handle(input, Time::ZERO);
+        core.pools()[&config.services[0].id].targets.clone()
+    };
+    targets_after(lookup);
+    for host in [1, 2, 3] {
+        targets_after(result(many, host, None));
+    }
+    let healthy = targets_after(result(one, 1, None));
+    let instances: Vec<_> = healthy.iter().map(|target| target.instance).collect();
+    assert_eq!(instances, [0, 0, 0, 1]);
+    assert_eq!(
+        targets_after(Input::ConnectFailed {
+            backend: many,
+            address: address(1)
+        }),
+        healthy
+    );
+    let refused = Some(chinthe_core::CheckFailure::Refused);
+    assert_eq!(targets_after(result(many, 1, refused)), healthy[1..]);
+}
+
 /// The addresses of the endpoints whose connections are closed.
 fn closed_addresses(core: &Core) -> Vec<SocketAddr> {
     let pool = core.pools().into_values().next().expect("a service");

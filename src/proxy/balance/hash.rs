@@ -18,7 +18,7 @@ pub(crate) fn score(client: IpAddr, target: &PoolTarget) -> f64 {
         .into_iter()
         .flat_map(|bits| [(bits >> 64) as u64, bits as u64]);
     let hash = parts
-        .chain([target.address.port().into()])
+        .chain([target.instance.into()])
         .fold(0, |hash, part| mix(hash ^ part));
     // Evenly distributed between 0 and 1, both excluded.
     let share = ((hash >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;

@@ -20,7 +20,17 @@ pub fn turns(pool: &Pool) -> Vec<SocketAddr> {
 
 /// The order of [`turns`], as indexes into the targets.
 fn cycle_of(pool: &Pool) -> Vec<usize> {
-    let weights: Vec<u16> = pool.targets.iter().map(|target| target.weight).collect();
+    // A hash needs no turns, and its large weights would make the cycle long.
+    let largest = if pool.balance.needs_client_address() {
+        1
+    } else {
+        u16::MAX
+    };
+    let weights: Vec<u16> = pool
+        .targets
+        .iter()
+        .map(|target| target.weight.min(largest))
+        .collect();
     cycle::cycle(&weights)
 }
 
@@ -261,6 +271,11 @@ impl PoolTable {
                 has_place.then(|| (*target, BackendPermit(Some(Arc::clone(load)))))
             }
         }
+    }
+
+    /// Whether the service gives new clients other targets, and no longer this one.
+    pub(crate) fn has_replaced(&self, service: ServiceIndex, target: &PoolTarget) -> bool {
+        self.has_targets(service) && self.target(service, target.endpoint()).is_none()
     }
 
     fn target(

@@ -81,9 +81,16 @@ impl BackendSelection {
         self.tried.clear();
     }
 
-    /// Excludes a target whose answer is overdue, if there is another one to try. Returns whether
-    /// there is.
+    /// Excludes a target whose answer is overdue, if the client may get another one. Returns whether
+    /// it may. A sticky client stays while its target is in the pool.
     pub(crate) fn exclude_slow(&mut self, target: PoolTarget, pools: &PoolTable) -> bool {
+        if pools.has_replaced(self.service, &target) {
+            self.exclude(target);
+            return true;
+        }
+        if pools.needs_address(self.service) {
+            return false;
+        }
         self.exclude(target);
         let has_another = pools.has_another(self.service, self.client, &self.tried);
         if has_another {
@@ -301,6 +308,25 @@ mod tests {
                 "{count} clients for one of four backends"
             );
         }
+    }
+
+    #[test]
+    fn with_source_a_client_gets_one_server_on_all_ports_and_instances_on_one_address_differ() {
+        let on_port = |port: u16| {
+            let at = |(backend, host, instance)| PoolTarget {
+                address: ([192, 0, 2, host], port + instance).into(),
+                instance,
+                ..target(backend, 1)
+            };
+            chosen(
+                Balance::Source,
+                [(0, 1, 0), (1, 1, 1), (2, 2, 0)].map(at).into(),
+                3000,
+            )
+        };
+        let chosen = on_port(80);
+        assert!(chosen == on_port(443));
+        assert!((0..3).all(|backend| count(&chosen, backend).abs_diff(1000) < 150));
     }
 
     #[test]

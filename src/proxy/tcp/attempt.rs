@@ -17,6 +17,10 @@ pub(crate) struct ConnectAttempt {
 }
 
 impl ConnectAttempt {
+    pub(crate) fn is_overdue(&self) -> bool {
+        self.overdue_at.is_none()
+    }
+
     /// Ends the attempt. The backend may have accepted the connection by now. A reset frees the
     /// local port at once; an end of stream would keep it for a minute (`TIME_WAIT`).
     pub(crate) fn abandon(self) {

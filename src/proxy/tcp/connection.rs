@@ -426,7 +426,7 @@ impl Connection {
     }
 
     /// Ends the connection to a backend that the pools close. A client that is not connected to it
-    /// yet gets another one.
+    /// yet gets another one, and so does a client whose silent backend has left the pool.
     pub(crate) fn follow_pools(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
         let reason_to_close = |endpoint| context.pools.reason_to_close(self.service, endpoint);
         match &mut self.stage {
@@ -434,8 +434,11 @@ impl Connection {
                 reason_to_close(relay.endpoint()).map_or(Outcome::Wait, Outcome::Close)
             }
             Stage::Connecting(connecting) => {
-                let ends =
-                    |attempt: &ConnectAttempt| reason_to_close(attempt.target.endpoint()).is_some();
+                let ends = |attempt: &ConnectAttempt| {
+                    let is_given_up = attempt.is_overdue()
+                        && context.pools.has_replaced(self.service, &attempt.target);
+                    is_given_up || reason_to_close(attempt.target.endpoint()).is_some()
+                };
                 if !connecting.attempt.as_ref().is_some_and(ends) {
                     return Outcome::Wait;
                 }
@@ -860,10 +863,19 @@ impl Connection {
         let Some(attempt) = &connecting.attempt else {
             return Outcome::Wait;
         };
+        // An error after a long silence, such as that of ARP, is no answer of the backend.
+        let was_silent = reason == ConnectFailure::Timeout
+            || attempt.is_overdue() && reason != ConnectFailure::Refused;
+        let has_health_check = !context.pools.verdict_time(self.service).is_zero();
+        let stays = was_silent && has_health_check && context.pools.needs_address(self.service);
         connecting.selection.exclude(attempt.target);
         context.report_connect_failure(self.service, attempt.target, reason);
         self.abandon_attempt(context);
-        self.connect(None, slot, context)
+        if stays {
+            self.await_verdict(slot, context)
+        } else {
+            self.connect(None, slot, context)
+        }
     }
 
     /// Gives up an overdue attempt if another backend is left. Otherwise the attempt continues.
