@@ -416,9 +416,10 @@ impl BalancedPool {
     }
 
     /// Compares the connections of two targets, relative to their weights, as they would be with
-    /// another one.
+    /// another one. Idle targets are equal, or the heaviest would get all clients of a quiet service.
     fn compare_connections(&self, a: Choice, b: Choice) -> Ordering {
         let weight = |choice: Choice| usize::from(self.targets[choice.index].0.weight);
-        ((a.open + 1) * weight(b)).cmp(&((b.open + 1) * weight(a)))
+        let load = |choice: Choice| choice.open + usize::from(choice.open > 0);
+        (load(a) * weight(b)).cmp(&(load(b) * weight(a)))
     }
 }

@@ -274,6 +274,19 @@ mod tests {
     }
 
     #[test]
+    fn a_light_backend_gets_clients_also_if_they_come_one_at_a_time() {
+        for (balance, share) in [(Balance::LeastConnections, 2000), (Balance::Random, 1000)] {
+            let pools = table(Pool {
+                balance,
+                targets: vec![target(0, 1), target(1, 3)],
+                ..Pool::default()
+            });
+            let chosen: Vec<u64> = (0..4000).map(|turn| attempts(&pools, turn)[0]).collect();
+            assert!(count(&chosen, 0).abs_diff(share) < 100, "{balance:?}");
+        }
+    }
+
+    #[test]
     fn with_random_all_backends_get_about_their_share() {
         let chosen = chosen(
             Balance::Random,
