@@ -130,11 +130,15 @@ impl Running {
                     child: None,
                 });
             }
-            Contender::Haproxy => {
-                haproxy(&["splice-auto"], threads, address, backends, &directory)?
-            }
+            Contender::Haproxy => haproxy(
+                &["option splice-auto"],
+                threads,
+                address,
+                backends,
+                &directory,
+            )?,
             Contender::HaproxySplice => haproxy(
-                &["splice-request", "splice-response"],
+                &["option splice-request", "option splice-response"],
                 threads,
                 address,
                 backends,
@@ -194,6 +198,36 @@ impl Running {
         } else {
             let service = "protocol = \"udp\"\ncheck = { type = \"none\" }";
             chinthe(["", service], 1, threads, address, backends, &directory)?
+        };
+        Self::spawn(contender, address, command, &directory)
+    }
+
+    /// Starts haproxy or chinthe with one backend that gets at most `places` connections at a time.
+    /// In both programs a further client waits for up to 5 s.
+    pub(crate) fn start_with_limit(
+        contender: Contender,
+        threads: usize,
+        backend: SocketAddr,
+        places: usize,
+        directory: &Path,
+    ) -> Result<Self> {
+        let address = free_address()?;
+        let directory = directory.join(contender.name());
+        fs::create_dir_all(&directory)?;
+        let command = if contender == Contender::Haproxy {
+            let limit = format!("default-server maxconn {places}");
+            haproxy(
+                &["timeout queue 5s", &limit],
+                threads,
+                address,
+                &[backend],
+                &directory,
+            )?
+        } else {
+            let service = format!(
+                "backend = [{{ name = 'web', address = '{backend}', max_connections = {places} }}]"
+            );
+            chinthe(["", &service], 1, threads, address, &[], &directory)?
         };
         Self::spawn(contender, address, command, &directory)
     }
@@ -318,14 +352,15 @@ fn free_address() -> Result<SocketAddr> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
 }
 
+/// `defaults` are further lines of that section.
 fn haproxy(
-    options: &[&str],
+    defaults: &[&str],
     threads: usize,
     address: SocketAddr,
     backends: &[SocketAddr],
     directory: &Path,
 ) -> Result<Command> {
-    let options = lines(options.iter().map(|option| format!("    option {option}")));
+    let defaults = lines(defaults.iter().map(|line| format!("    {line}")));
     let servers = lines(
         backends
             .iter()
@@ -334,7 +369,7 @@ fn haproxy(
     );
     let text = format!(
         "global\n    nbthread {threads}\n    maxconn 9800\n    maxpipes 64\n\
-         defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{options}\
+         defaults\n    mode tcp\n    timeout connect 5s\n    timeout client 5m\n    timeout server 5m\n{defaults}\
          listen web\n    bind {address}\n    balance roundrobin\n{servers}"
     );
     let file = directory.join("haproxy.cfg");

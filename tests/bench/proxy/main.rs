@@ -23,6 +23,7 @@ mod local_ports;
 mod paths;
 mod picture;
 mod process;
+mod queue;
 mod report;
 mod scale;
 #[path = "../../e2e/support/tls.rs"]
@@ -156,6 +157,10 @@ struct Options {
     /// Only measure what `leastconn` and the connection log cost, in about a minute.
     #[arg(long)]
     costs: bool,
+    /// Only compare the queue of a full backend with haproxy's. A measurement lasts ten times
+    /// `--seconds`.
+    #[arg(long)]
+    queue: bool,
     /// Write the record.
     #[arg(long)]
     record_instructions: bool,
@@ -217,6 +222,9 @@ fn main() -> Result<()> {
             options.record_instructions,
             tempdir::Directory::new()?.path(),
         );
+    }
+    if options.queue {
+        return queue::main(&options);
     }
     if options.costs {
         return costs::main(&options);
