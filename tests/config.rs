@@ -179,6 +179,34 @@ fn the_example_file_has_every_option() {
 }
 
 #[test]
+fn a_family_selects_addresses_and_only_a_preference_falls_back_to_the_others() {
+    let four = "192.0.2.1:80".parse().unwrap();
+    let six = "[2001:db8::1]:80".parse().unwrap();
+    let file = |address: &str, family: &str| {
+        format!(
+            "{GOOD}[[service.backend]]\nname = 'x'\naddress = '{address}'\nfamily = '{family}'\n"
+        )
+    };
+    for (word, found, expected) in [
+        ("any", vec![four, six], Some(vec![four, six])),
+        ("ipv4", vec![four, six], Some(vec![four])),
+        ("ipv6", vec![four, six], Some(vec![six])),
+        ("prefer-ipv4", vec![four, six], Some(vec![four])),
+        ("prefer-ipv6", vec![four, six], Some(vec![six])),
+        ("ipv4", vec![six], None),
+        ("ipv6", vec![four], None),
+        ("prefer-ipv4", vec![six], Some(vec![six])),
+        ("prefer-ipv6", vec![four], Some(vec![four])),
+    ] {
+        let config = valid(&file("db:80", word));
+        let family = config.services[0].backends.last().unwrap().family;
+        assert_eq!(family.select("db", found).ok(), expected, "{word}");
+    }
+    let error = parse(&file("192.0.2.1:80", "ipv6"), "F").unwrap_err();
+    assert!(error.to_string().contains("not of this family"), "{error}");
+}
+
+#[test]
 fn options_have_the_documented_defaults() {
     let config = valid(
         "[cluster]\nname = \"c\"\nseeds = []\n[[check]]\nname = \"k\"\ncommand = [\"x\"]\n\

@@ -49,7 +49,7 @@ mod vrrp;
 mod words;
 
 pub use admin::{Access, Admin, NodePort};
-pub use backends::Backend;
+pub use backends::{Backend, Family};
 pub use changes::{Difference, admin_listeners_digest, difference, digest, hex};
 pub use checks::{Check, CheckKind};
 pub use chinthe_core::{Balance, ProxyHeader};

@@ -20,8 +20,8 @@ use super::words::{
     QuorumKind, VrrpMode, Word,
 };
 use super::{
-    Access, Balance, ConnectionLog, Detail, Endpoint, Forward, PerNode, ProxyHeader, Transport,
-    VipAddress,
+    Access, Balance, ConnectionLog, Detail, Endpoint, Family, Forward, PerNode, ProxyHeader,
+    Transport, VipAddress,
 };
 
 /// An option with the type of its value: `Option` if it has no default, `Vec` for a list.
@@ -616,6 +616,8 @@ settings! {
         "The name, unique within the service.";
     SERVICE_BACKEND_ADDRESS: Endpoint = "service.backend.address", Kind::Endpoint(None), Required("\"192.168.56.11:80\""), Reload,
         "Host and port. All addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
+    SERVICE_BACKEND_FAMILY: Family = "service.backend.family", Kind::Word(Family::WORDS, &[]), Default("\"any\""), Reload,
+        "Limits a name to its \"ipv4\" or \"ipv6\" addresses. With \"prefer-ipv4\" or \"prefer-ipv6\", a host that has no such address is used at its other ones. HAProxy: `ipv4@`, `resolve-prefer`.";
     SERVICE_BACKEND_WEIGHT: u16 = "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
         "The backend's share of new connections relative to the other weights. 0: none.";
     SERVICE_BACKEND_BACKUP: bool = "service.backend.backup", Kind::Flag, Default("false"), Reload,

@@ -4,7 +4,7 @@ use chinthe_core::{Placement, ProbeMethod};
 
 use super::file::FromScalar;
 use super::values::Scalar;
-use super::{Access, Balance, ConnectionLog, Detail, Forward, ProxyHeader, Transport};
+use super::{Access, Balance, ConnectionLog, Detail, Family, Forward, ProxyHeader, Transport};
 
 /// An enum whose variants are words in the file.
 pub(super) trait Word {
@@ -52,6 +52,7 @@ words! {
     CheckHeader: "v1" => V1, "v2" => V2, "none" => None;
     MysqlLogin: "none" => None, "pre-41" => Pre41, "post-41" => Post41;
     PassesOn: "all" => All, "one" => One;
+    Family: "any" => Any, "ipv4" => Ipv4, "ipv6" => Ipv6, "prefer-ipv4" => PreferIpv4, "prefer-ipv6" => PreferIpv6;
 }
 
 /// `cluster.quorum`

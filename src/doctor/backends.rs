@@ -24,14 +24,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 
 /// The address of a backend, or those that its name has now.
 pub(super) fn addresses(backend: &Backend) -> Result<Vec<SocketAddr>, String> {
+    let look_up = |host: &str, port| backend.family.select(host, resolve(host, port)?);
     Ok(match &backend.address {
         Endpoint::Address(address) => vec![*address],
-        Endpoint::Name(name, port) => resolve(name, *port)?,
+        Endpoint::Name(name, port) => look_up(name, *port)?,
         Endpoint::Service(name) => {
             let hosts = health::look_up_blocking(name, CONNECT_TIMEOUT)?;
             let addresses = hosts
                 .iter()
-                .filter_map(|(host, port)| resolve(host, *port).ok());
+                .filter_map(|(host, port)| look_up(host, *port).ok());
             addresses.flatten().collect()
         }
     })

@@ -17,7 +17,7 @@ use super::names::{Addresses, Known};
 use super::probe::Probe;
 use super::steps::Passed;
 use super::{CheckFailure, CommandFailure, HealthReport, Reporter, Task, commands};
-use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Service};
+use chinthe_config::{Endpoint, Family, HealthCheck, HealthCheckKind, Service};
 use chinthe_core::{Advice, BackendId};
 
 /// The shortest time between two requested checks of an address, however often the driver requests
@@ -38,6 +38,7 @@ pub(super) struct CheckedBackend {
     /// The names of the service and of the backend.
     pub(super) name: [String; 2],
     pub(super) endpoint: Endpoint,
+    pub(super) family: Family,
     pub(super) check: HealthCheck,
     /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't
     /// restart the checks.
@@ -52,6 +53,7 @@ pub(super) fn targets(services: &[Service]) -> Vec<CheckedBackend> {
                 id: backend.id,
                 name: [service.name.clone(), backend.name.clone()],
                 endpoint: backend.address.clone(),
+                family: backend.family,
                 check: backend.check.clone(),
                 strict_weight: (backend.check.is_strict && backend.check.agent.is_some())
                     .then_some(backend.weight),
@@ -105,10 +107,12 @@ impl BackendCheck {
         before: Option<Self>,
         report: &Reporter,
     ) -> Self {
-        let before = before.filter(|before| before.target.endpoint == target.endpoint);
+        let before = before.filter(|before| {
+            before.target.endpoint == target.endpoint && before.target.family == target.family
+        });
         let addresses = match before {
             Some(before) => before.addresses,
-            None => Addresses::of(&target.endpoint, target.id, report),
+            None => Addresses::of(&target.endpoint, target.family, target.id, report),
         };
         let mut check = Self {
             target: Arc::new(target),

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::service_records::{self, ServiceRecord};
 use super::{HealthReport, Reporter, Task};
-use chinthe_config::Endpoint;
+use chinthe_config::{Endpoint, Family};
 use chinthe_core::{BackendId, ResolvedAddress};
 
 /// From the end of one lookup to the start of the next.
@@ -35,7 +35,7 @@ static NO_LOOKUPS: LazyLock<watch::Receiver<Known>> = LazyLock::new(|| watch::ch
 pub struct LookupResult {
     /// The backend with this name.
     pub backend: BackendId,
-    /// The configured name.
+    /// The configured name, as [`Family::qualify`] writes it.
     pub name: String,
     /// The addresses, or the last known ones if the lookup failed.
     pub addresses: Vec<ResolvedAddress>,
@@ -53,7 +53,12 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    pub(super) fn of(endpoint: &Endpoint, backend: BackendId, report: &Reporter) -> Self {
+    pub(super) fn of(
+        endpoint: &Endpoint,
+        family: Family,
+        backend: BackendId,
+        report: &Reporter,
+    ) -> Self {
         let name = match endpoint {
             Endpoint::Address(_) => {
                 return Self {
@@ -67,7 +72,8 @@ impl Addresses {
         let (found, known) = watch::channel(None);
         let lookups = look_up_repeatedly(
             name,
-            endpoint.to_string(),
+            family,
+            family.qualify(endpoint),
             backend,
             found,
             Arc::clone(report),
@@ -81,6 +87,7 @@ impl Addresses {
 
 async fn look_up_repeatedly(
     mut name: Name,
+    family: Family,
     configured: String,
     backend: BackendId,
     known: watch::Sender<Known>,
@@ -88,7 +95,7 @@ async fn look_up_repeatedly(
 ) {
     let mut last = None;
     loop {
-        let failure = name.look_up().await.err();
+        let failure = name.look_up(family).await.err();
         let mut addresses = name.addresses();
         let result = Some((addresses.clone(), failure.clone()));
         let has_changed = last != result;
@@ -155,16 +162,16 @@ impl Name {
     }
 
     /// Keeps the last known addresses if there is no other one.
-    async fn look_up(&mut self) -> Result<(), String> {
+    async fn look_up(&mut self, family: Family) -> Result<(), String> {
         let before = self.clone();
-        let outcome = self.look_up_all().await;
+        let outcome = self.look_up_all(family).await;
         if self.addresses().is_empty() {
             *self = before;
         }
         outcome
     }
 
-    async fn look_up_all(&mut self) -> Result<(), String> {
+    async fn look_up_all(&mut self, family: Family) -> Result<(), String> {
         if let Some(service) = &self.service {
             self.records = service_records::look_up(service).await?;
         }
@@ -174,7 +181,7 @@ impl Name {
             if self.hosts.contains_key(host) {
                 continue;
             }
-            let addresses = look_up_host(host.clone()).await.unwrap_or_else(|failure| {
+            let addresses = look_up_host(host, family).await.unwrap_or_else(|failure| {
                 outcome = Err(failure);
                 before.remove(host).unwrap_or_default()
             });
@@ -211,13 +218,15 @@ impl Name {
 }
 
 /// Asks the system's resolver, which also reads `/etc/hosts`.
-async fn look_up_host(host: String) -> Result<BTreeSet<IpAddr>, String> {
-    let lookup = spawn_blocking(move || (host, 0).to_socket_addrs());
+async fn look_up_host(host: &str, family: Family) -> Result<BTreeSet<IpAddr>, String> {
+    let query = (host.to_owned(), 0);
+    let lookup = spawn_blocking(move || query.to_socket_addrs());
     let addresses = lookup
         .await
         .map_err(|error| error.to_string())?
         .map_err(|error| error.to_string())?;
-    Ok(addresses.map(|address| address.ip()).collect())
+    let selected = family.select(host, addresses.collect())?;
+    Ok(selected.iter().map(SocketAddr::ip).collect())
 }
 
 #[cfg(test)]
@@ -237,11 +246,11 @@ mod tests {
     async fn a_host_that_can_not_be_looked_up_keeps_its_last_known_addresses() {
         let lost: IpAddr = [192, 0, 2, 1].into();
         let mut name = Name::of_host(&"x".repeat(300), 80);
-        assert!(name.look_up().await.is_err());
+        assert!(name.look_up(Family::Any).await.is_err());
         assert_eq!(name.addresses(), []);
         name.hosts = [("x".repeat(300), BTreeSet::from([lost]))].into();
         for _ in 0..2 {
-            assert!(name.look_up().await.is_err());
+            assert!(name.look_up(Family::Any).await.is_err());
             assert_eq!(name.addresses()[0].address, SocketAddr::new(lost, 80));
         }
     }

@@ -33,6 +33,7 @@ fn target(id: BackendId, endpoint: &Endpoint, interval: Duration) -> CheckedBack
         id,
         name: ["web".into(), id.0.to_string()],
         endpoint: endpoint.clone(),
+        family: chinthe_config::Family::Any,
         check,
         strict_weight: None,
     }

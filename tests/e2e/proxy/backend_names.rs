@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
+use crate::support::reload::{change, file};
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
@@ -19,6 +20,7 @@ pub(super) const TESTS: &[Test] = &[
         clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_its_server_fails
     ),
     test_fn!(srv_records_give_ports_weights_and_priorities),
+    test_fn!(a_reload_limits_each_host_of_a_name_to_a_family),
 ];
 
 /// The machine of the name server.
@@ -205,4 +207,41 @@ fn srv_records_give_ports_weights_and_priorities(sandbox: Sandbox) -> Outcome {
     await_answers(&scene, stopped, &["web3"])?;
     scene.lab.web("web2")?.start()?;
     await_answers(&scene, stopped, &["web2"])
+}
+
+fn a_reload_limits_each_host_of_a_name_to_a_family(sandbox: Sandbox) -> Outcome {
+    const RECORDS: [&str; 4] = [
+        "--srv-host=_http._tcp.web.test,web1.test,80",
+        "--srv-host=_http._tcp.web.test,web2.test,80",
+        "--host-record=web1.test,192.168.56.11,2001:db8::11",
+        "--host-record=web2.test,192.168.56.12",
+    ];
+    let Some((scene, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else {
+        return Ok(());
+    };
+    let ha1 = scene.node("ha1")?;
+    let original = file(ha1)?;
+    let missing = "`web2.test` has no address of the family ipv6";
+    for (family, expected, failure) in [
+        ("ipv4", &["192.168.56.11:80", "192.168.56.12:80"][..], None),
+        (
+            "prefer-ipv6",
+            &["192.168.56.12:80", "[2001:db8::11]:80"],
+            None,
+        ),
+        ("ipv6", &["[2001:db8::11]:80"], Some(missing)),
+    ] {
+        change(ha1, &format!("{original}family = '{family}'\n"))?;
+        let is_expected = |web: Value| {
+            let endpoints = web["endpoints"].as_array().into_iter().flatten();
+            let addresses: Vec<_> = endpoints
+                .filter_map(|endpoint| endpoint["address"].as_str())
+                .collect();
+            addresses == expected && web["lookup_failure"].as_str() == failure
+        };
+        scene.lab.wait_for(family, WAIT_TIMEOUT, || {
+            backend(ha1, "web").is_ok_and(is_expected)
+        })?;
+    }
+    Ok(())
 }
