@@ -597,7 +597,16 @@ pub(super) const SERVER: &[Row] = &[
     ),
     (
         Reported(Note, "names are resolved regularly by the host's resolver"),
-        "resolvers resolve-prefer resolve-opts",
+        "resolvers resolve-opts",
+    ),
+    (
+        Sets(|words, options| {
+            options.set(
+                key::SERVICE_BACKEND_FAMILY,
+                &format!("prefer-{}", only(words)),
+            )
+        }),
+        "resolve-prefer",
     ),
     (
         Reported(Note, ONLY_WITH_TLS),

@@ -133,7 +133,8 @@ pub(super) fn has_relative_port(line: &Line) -> bool {
 
 /// Whether a `server` line leaves the whole port to the listener.
 pub(super) fn has_no_port(line: &Line) -> bool {
-    split_port(address(line)).1.is_none() && !address(line).starts_with('_')
+    let (_, address) = split_family(address(line));
+    split_port(address).1.is_none() && !address.starts_with('_')
 }
 
 /// The parameters of a server, with those of the `default-server` lines above it.
@@ -194,6 +195,7 @@ pub(super) fn read(
             .retain(|parameter| parameter.words != ["send-proxy"]);
     }
     let mut options = Options::default();
+    let (required_family, _) = split_family(address(line));
     let is_record = host.starts_with('_') && split_port(address(line)).1.is_none();
     // A service record (SRV) has the ports.
     let address = if is_record {
@@ -219,6 +221,11 @@ pub(super) fn read(
     );
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     let is_name = ip.is_none();
+    if !is_name {
+        options.remove(key::SERVICE_BACKEND_FAMILY);
+    } else if let Some(family) = required_family {
+        options.set(key::SERVICE_BACKEND_FAMILY, family);
+    }
     if is_name
         && let Some(header) = parameters
             .value("resolvers")
@@ -260,7 +267,9 @@ pub(super) fn read(
     } else if is_name {
         report.note(
             line.number,
-            format!("{owner}: if its name has several addresses, chinthe uses all of them"),
+            format!(
+                "{owner}: if its name has several addresses, chinthe uses all that `family` allows"
+            ),
         );
     }
     let id = parameters
@@ -308,13 +317,20 @@ pub(super) fn split_port(text: &str) -> (&str, Option<&str>) {
     }
 }
 
+/// Splits a prefix such as `ipv4@` from an address. Returns the `family` that the prefix requires,
+/// and the rest.
+fn split_family(text: &str) -> (Option<&'static str>, &str) {
+    match text.split_once('@') {
+        Some(("ipv4" | "tcp4", rest)) => (Some("ipv4"), rest),
+        Some(("ipv6" | "tcp6", rest)) => (Some("ipv6"), rest),
+        Some(("tcp", rest)) => (None, rest),
+        _ => (None, text),
+    }
+}
+
 /// Converts an address from haproxy's format into a host and a port.
 pub(super) fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> {
-    let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
-    let text = prefixes
-        .iter()
-        .find_map(|prefix| text.strip_prefix(prefix))
-        .unwrap_or(text);
+    let (_, text) = split_family(text);
     let (host, port) = split_port(text);
     let port = match port {
         None => listener,

@@ -978,6 +978,42 @@ fn dispatch_and_server_template_are_backends() {
 }
 
 #[test]
+fn the_address_family_of_a_name_is_carried_over() {
+    let prefer = "default-server resolve-prefer ipv6\n";
+    for (defaults, line, expected) in [
+        ("", "server a db:80", None),
+        (
+            "",
+            "server a db:80 resolve-prefer ipv4",
+            Some("prefer-ipv4"),
+        ),
+        ("", "server a ipv4@db:80", Some("ipv4")),
+        ("", "server a tcp6@db", Some("ipv6")),
+        ("", "server-template a 3 ipv6@db:80", Some("ipv6")),
+        ("", "server-template a 3 ipv4@_db._tcp.test", Some("ipv4")),
+        (prefer, "server a db:80", Some("prefer-ipv6")),
+        (
+            prefer,
+            "server a db:80 resolve-prefer ipv4",
+            Some("prefer-ipv4"),
+        ),
+        (prefer, "server a ipv4@db:80", Some("ipv4")),
+        (
+            prefer,
+            "server-template a 3 _db._tcp.test",
+            Some("prefer-ipv6"),
+        ),
+        (prefer, "server a ipv4@10.0.0.3:80", None),
+    ] {
+        let imported = listen(&format!("{defaults}{line} check resolvers dns"));
+        assert!(imported.is_complete(), "{line}: {:?}", imported.report);
+        let written = imported.toml.split_once("family = \"");
+        let family = written.and_then(|(_, rest)| rest.split('"').next());
+        assert_eq!(family, expected, "{defaults}{line}");
+    }
+}
+
+#[test]
 fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
     for (balance, expected) in [
         ("", "10.0.0.3:80"),
@@ -1239,7 +1275,7 @@ listen redis
  tcp-check expect string PONG
  tcp-check send-binary 00
  tcp-check expect binary 00
- server s 10.0.0.3:6379 check
+ server s ipv4@redis:6379 check
 listen mysql
  bind *:3306
  option mysql-check user haproxy
