@@ -404,6 +404,17 @@ tests:
         exp_samples:
           - { labels: '{alertname="ChintheBackendDown",service="s",backend="b1"}', value: 1 }
           - { labels: '{alertname="ChintheBackendDown",service="s",backend="b2"}', value: 1 }
+  - name: servers behind a name are down
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_address_down",subject="s/b1"}', values: 2x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheBackendDown",service="s",backend="b1"}', value: 1 }
   - name: the only backend is silent
     interval: 1m
     input_series:

@@ -157,7 +157,7 @@ groups:
           max by (cluster, node, kind, subject) (chinthe_node_problems{
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority",
             kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
-            kind!~"connection_limit|connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|lookup_fails"
+            kind!~"connection_limit|connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
           })
         for: 2m
         labels: { severity: warning }
@@ -351,11 +351,12 @@ groups:
           group by (cluster, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_down"})
             unless on (cluster, service, backend) chinthe_backend_check_up == 1
             unless on (cluster, service, backend) chinthe_backend_unavailable == 1
+            or group by (cluster, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_address_down"})
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down'
-          description: "It fails the health checks of all nodes, and no operator has drained it."
+          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down, or one of its addresses is'
+          description: "It fails the health checks of all nodes, or a server behind its name fails those of a node. No operator has drained it."
           runbook_url: RUNBOOK.md#chinthe-backend-down
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendUnreachable

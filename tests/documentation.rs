@@ -15,7 +15,8 @@ use strum::VariantArray;
 use chinthe_config::{self as config, options::SETTINGS};
 use chinthe_core::Cause;
 use chinthe_report::status::{
-    Backend, Check, Member, MemberState, Problem, ProblemKind, Service, Status, Track, Verdict, Vip,
+    Backend, Check, Endpoint, Member, MemberState, Problem, ProblemKind, Service, Status, Track,
+    Verdict, Vip,
 };
 use chinthe_report::telemetry::{DaemonCounters, Metrics, MetricsFormat, VOCABULARY};
 
@@ -404,7 +405,10 @@ fn example_scrape() -> String {
         services: vec![Service {
             enabled: true,
             is_relayed: true,
-            backends: vec![Backend::default()],
+            backends: vec![Backend {
+                endpoints: vec![Endpoint::default()],
+                ..Backend::default()
+            }],
             ..Service::default()
         }],
         checks: vec![Check {

@@ -469,6 +469,24 @@ impl Backend {
         first.filter(|_| self.verdict() == Verdict::Down)
     }
 
+    /// The addresses that are down while the backend is up, each with the reason.
+    ///
+    /// A new address that only awaits `rise` has not failed. An address family counts only once one
+    /// of its addresses has been up: many names have IPv6 addresses on which the servers don't
+    /// listen, or to which the node has no route.
+    pub fn failed_addresses(&self) -> impl Iterator<Item = (SocketAddr, &CheckFailure)> {
+        let is_up = self.verdict() == Verdict::Up;
+        self.endpoints.iter().filter_map(move |endpoint| {
+            let failure = endpoint.failure().filter(|_| is_up)?;
+            let address = endpoint.address()?;
+            let proven = self.endpoints.iter().filter(|other| other.has_been_up());
+            let is_family_used = proven
+                .filter_map(Endpoint::address)
+                .any(|other| other.is_ipv4() == address.is_ipv4());
+            is_family_used.then_some((address, failure))
+        })
+    }
+
     /// Why the lookup of the backend's name fails.
     pub fn lookup_failure(&self) -> Option<&str> {
         self.lookup_failure.as_deref().filter(|_| self.has_name())

@@ -23,6 +23,8 @@ pub struct Endpoint {
     /// A client's connection has failed since the last successful health check, so other endpoints
     /// are preferred.
     ejected: bool,
+    /// The health checks have counted the endpoint as up before their latest result.
+    was_up: bool,
     /// The last health check failed.
     pub(super) last_check_failed: bool,
     /// Why the latest failed health check has failed, or why the agent reports the endpoint as
@@ -52,6 +54,7 @@ impl Default for Endpoint {
             health: Health::default(),
             advice: Advice::default(),
             ejected: false,
+            was_up: false,
             last_check_failed: false,
             failure: None,
             equal_results: 0,
@@ -103,6 +106,7 @@ impl Endpoint {
     ) {
         let success = failure.is_none();
         self.record_failure(failure);
+        self.was_up = self.has_been_up();
         self.checked_in_round = true;
         let is_equal = self.last_check_failed != success;
         self.equal_results = if is_equal {
@@ -180,6 +184,7 @@ impl Endpoint {
 
     /// Forgets the results of all earlier health checks.
     pub(super) fn reset_health(&mut self) {
+        self.was_up = self.has_been_up();
         self.health.reset();
         self.ejected = false;
         self.set_cold();
@@ -235,6 +240,11 @@ impl Endpoint {
     /// Whether the health checks count the endpoint as down, whatever its agent reports.
     pub(super) fn fails_checks(&self) -> bool {
         self.health.verdict() == Verdict::Down
+    }
+
+    /// Whether the health checks count the endpoint as up, or have ever done so.
+    pub(super) fn has_been_up(&self) -> bool {
+        self.was_up || self.health.verdict() == Verdict::Up
     }
 
     /// Whether this node reaches the endpoint: it is up and not ejected.

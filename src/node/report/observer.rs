@@ -3,7 +3,8 @@
 //! The problems are also searched without a request, because they go to the log, to systemd and to
 //! the other nodes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
@@ -16,10 +17,12 @@ use super::snapshot::Snapshot;
 use super::traffic::TrafficWatch;
 use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys;
-use chinthe_core::Time;
+use chinthe_core::{Core, Time, Verdict};
 use chinthe_privileged::guard::clock;
 use chinthe_proxy::{Counters, Proxy};
-use chinthe_report::status::{Problem, ProblemKind, ProblemText, Status, Summary};
+use chinthe_report::status::{BackendName, Problem, ProblemKind, ProblemText, Status, Summary};
+use chinthe_report::telemetry::Event;
+use chinthe_wire::backend_id;
 
 /// The shortest time between two searches for problems that no client has requested.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
@@ -106,6 +109,7 @@ impl Observer {
     ) {
         let mut snapshots = self.snapshots.clone();
         let mut logged = BTreeMap::new();
+        let mut down = Addresses::new();
         let mut connections = OwnConnections::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
@@ -119,6 +123,7 @@ impl Observer {
                 )));
                 if !snapshot.is_stopping {
                     logged = log_changes(&own, &snapshot.node.identity.name, logged);
+                    down = emit_address_events(&own, &snapshot.core, down);
                 }
                 let values: Vec<_> = gossip_keys::problem_values(&own)
                     .chain(connections.values(&counters, &snapshot.local_connections, snapshot.now))
@@ -153,7 +158,10 @@ fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messag
     let has_events = |kind| {
         matches!(
             kind,
-            ProblemKind::NodeStarting | ProblemKind::BackendDown | ProblemKind::MemberLost
+            ProblemKind::NodeStarting
+                | ProblemKind::BackendDown
+                | ProblemKind::BackendAddressDown
+                | ProblemKind::MemberLost
         )
     };
     let mut present = Messages::new();
@@ -181,4 +189,53 @@ fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messag
         );
     }
     present
+}
+
+/// Addresses of backends' names.
+type Addresses = BTreeSet<(BackendName, SocketAddr)>;
+
+/// Emits an event for each address that has gone down since `before`, and for each one that is up
+/// again. Returns those that are down.
+fn emit_address_events(problems: &[Problem], core: &Core, mut before: Addresses) -> Addresses {
+    let mut down = Addresses::new();
+    for problem in problems {
+        if let Problem::BackendAddressDown {
+            backend,
+            address,
+            failure,
+        } = problem
+        {
+            let key = (backend.clone(), *address);
+            if !before.remove(&key) {
+                Event::BackendAddressDown {
+                    service: &backend.service,
+                    backend: &backend.backend,
+                    address: &address.to_string(),
+                    reason: &failure.to_string(),
+                }
+                .emit();
+            }
+            down.insert(key);
+        }
+    }
+    // The problem also ends if the name loses the address, or the whole backend is down or drained.
+    for (name, address) in before {
+        let found = core.backend(backend_id(&name.service, &name.backend));
+        let mut endpoints = found
+            .into_iter()
+            .flat_map(|(_, backend)| backend.endpoints());
+        match endpoints.find(|endpoint| endpoint.address() == Some(address)) {
+            Some(endpoint) if endpoint.verdict() == Verdict::Up => Event::BackendAddressUp {
+                service: &name.service,
+                backend: &name.backend,
+                address: &address.to_string(),
+            }
+            .emit(),
+            Some(_) => {
+                down.insert((name, address));
+            }
+            None => {}
+        }
+    }
+    down
 }

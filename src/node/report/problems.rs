@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::snapshot::{Snapshot, other_role};
+use super::snapshot::{Snapshot, is_other_role, other_role};
 use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use chinthe_config::{self as config, CheckKind, Config};
@@ -440,6 +440,11 @@ impl Search<'_> {
             });
             self.found.extend(failures);
         }
+        if service.backends().iter().any(Backend::has_name) {
+            for (configured, backend) in backends() {
+                self.in_addresses(service, configured, backend);
+            }
+        }
         let mut has_backend_elsewhere = false;
         if service
             .backends()
@@ -561,6 +566,19 @@ impl Search<'_> {
             });
         }
         belongs_elsewhere
+    }
+
+    /// Reports each dead server behind the name of a backend that is still up.
+    fn in_addresses(&mut self, service: &Service, configured: &config::Backend, backend: &Backend) {
+        for (address, failure) in backend.failed_addresses() {
+            if backend.admin() == AdminState::Ready && !is_other_role(configured, failure) {
+                self.found.push(Problem::BackendAddressDown {
+                    backend: (service, backend).into(),
+                    address,
+                    failure: failure.clone(),
+                });
+            }
+        }
     }
 
     /// Whether this node holds a VIP that the clients of a service use: one that tracks the service,

@@ -678,7 +678,12 @@ pub(super) fn other_role<'a>(
 ) -> Option<&'a CheckFailure> {
     backend
         .failure()
-        .filter(|failure| configured.check.tests_role && failure.is_reply())
+        .filter(|failure| is_other_role(configured, failure))
+}
+
+/// Whether a check has failed only because the server has another role than the check tests for.
+pub(super) fn is_other_role(configured: &config::Backend, failure: &CheckFailure) -> bool {
+    configured.check.tests_role && failure.is_reply()
 }
 
 /// The document of `/api/v1/administration`: every operator override that has not expired.

@@ -527,6 +527,15 @@ impl Problem {
                     of_cluster(&subject, down + &reason, &hint)
                 }
             }
+            Self::BackendAddressDown {
+                backend,
+                address,
+                failure,
+            } => {
+                let (reason, hint) = describe_failure(Some(failure), false);
+                let message = format!("{address} of `{backend}` is down for `{node}`{reason}");
+                of_node(&backend.to_string(), message, &hint)
+            }
             Self::LookupFails {
                 backend,
                 name,

@@ -371,6 +371,8 @@ problems! {
         "A `[[check]]` fails.";
     BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool) "backend_down" Degraded Node after 0 s:
         "A backend is down.";
+    BackendAddressDown(backend: BackendName, address: SocketAddr, failure: CheckFailure) "backend_address_down" Degraded Node after 0 s:
+        "An address of a backend's name is down, while another one is up.";
     LookupFails(backend: BackendName, name: String, reason: String) "lookup_fails" Degraded Node after 5 s:
         "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts.";
     ReloadRefused(error: String) "reload_refused" Degraded Node after 0 s:

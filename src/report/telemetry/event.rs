@@ -175,6 +175,12 @@ events! {
     INFO "backend.unknown" BackendUnknown(service: &'a str, backend: &'a str, from: &'a str)
         "An operator has stopped the health checks of the backend."
         => "`{service}/{backend}` is not checked any more.";
+    WARN "backend.address_down" BackendAddressDown(service: &'a str, backend: &'a str, address: &'a str, reason: &'a str)
+        "This node's health checks fail for an address of the backend's name, while another one is up."
+        => "{address} of `{service}/{backend}` is down: {reason}.";
+    INFO "backend.address_up" BackendAddressUp(service: &'a str, backend: &'a str, address: &'a str)
+        "An address of the backend's name is up again."
+        => "{address} of `{service}/{backend}` is up.";
     INFO "backend.resolved" BackendResolved(service: &'a str, backend: &'a str, name: &'a str, addresses: &'a str)
         "The lookup of the backend's name has found these addresses: for the first time, other ones than before, or again after it had failed."
         => "The name of `{service}/{backend}` leads to {addresses}.";

@@ -430,6 +430,14 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             "Members by their verdict on the backend, this node included.",
         );
     }
+    for endpoint in &backend.endpoints {
+        families.add(
+            "chinthe_backend_address_up",
+            &with("address", &endpoint.address),
+            endpoint.health == Verdict::Up,
+            "Whether an address is up according to this node's own health checks. Only for the present addresses of a backend's name.",
+        );
+    }
     for (reason, attempts) in traffic.connect_failures.named() {
         families.add(
             "chinthe_backend_connect_failures_total",

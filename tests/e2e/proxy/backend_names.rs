@@ -172,8 +172,26 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
                     .is_some_and(|all| all.iter().any(is_down))
         })
     })?;
+    let await_event = |name: &str| {
+        let event = format!(r#"{name} service="myweb" backend="web" address="192.168.56.11:80""#);
+        scene
+            .lab
+            .wait_for(name, WAIT_TIMEOUT, || ha1.log_text().contains(&event))
+    };
+    await_event("backend.address_down")?;
+    let metrics = ha1.metrics()?;
+    for series in [
+        r#"chinthe_node_problems{kind="backend_address_down",subject="myweb/web"} 1"#,
+        r#"chinthe_backend_address_up{service="myweb",backend="web",address="192.168.56.11:80"} 0"#,
+        r#"chinthe_backend_address_up{service="myweb",backend="web",address="192.168.56.12:80"} 1"#,
+    ] {
+        assert!(metrics.contains(series), "{series}");
+    }
     scene.lab.web("web1")?.start()?;
     await_answers(&scene, stopped, &["web1", "web2"])?;
+    await_event("backend.address_up")?;
+    // The new addresses have awaited `rise` without an event.
+    assert_eq!(ha1.log_text().matches("backend.address_down").count(), 1);
 
     let _server = server.replace(&scene.lab, &[WEB3])?;
     await_answers(&scene, stopped, &["web3"])?;

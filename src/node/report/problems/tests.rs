@@ -8,7 +8,7 @@ use crate::report::snapshot::VipFacts;
 use crate::setup::{Node, example};
 use chinthe_core::{
     Advertisement, CheckFailure, CommandFailure, Incarnation, Input, LastLines, LastSeen,
-    LinkState, Mac, Message, Override, OverrideTarget, OverrideValue, Stamp, Time,
+    LinkState, Mac, Message, Override, OverrideTarget, OverrideValue, ResolvedAddress, Stamp, Time,
     VipAdvertisement, ideal_answer,
 };
 use chinthe_report::status::{ProblemText, Status};
@@ -184,6 +184,41 @@ impl Pair {
         }
     }
 
+    /// A pair whose backend `web1` has a name, and a check that tests the role.
+    fn with_name() -> Self {
+        let name = "'web.test:80'\ncheck = { type = 'http', tests_role = true }";
+        let mut pair = Self::with(&[("'192.168.56.11:80'", name)]);
+        pair.resolve(&["10.0.0.1:80"]);
+        pair.check_address("10.0.0.1:80", None);
+        pair.run_for(2);
+        pair
+    }
+
+    fn resolve(&mut self, addresses: &[&str]) {
+        let resolved = addresses.iter().map(|address| ResolvedAddress {
+            priority: 0,
+            address: address.parse().unwrap(),
+            share: 1,
+        });
+        self.handle(Input::Resolved {
+            backend: backend_id("myweb", "web1"),
+            name: "web.test:80".into(),
+            addresses: resolved.collect(),
+            failure: None,
+        });
+    }
+
+    /// Like [`check`](Self::check), for an address of the name of `web1`.
+    fn check_address(&mut self, address: &str, failure: Option<&CheckFailure>) {
+        for _ in 0..5 {
+            self.handle(Input::HealthChecked {
+                backend: backend_id("myweb", "web1"),
+                address: address.parse().ok(),
+                failure: failure.cloned(),
+            });
+        }
+    }
+
     fn set(&mut self, backend: &str, value: OverrideValue) {
         let stamp: Stamp = self.own.core.overrides().stamp(0, member_id("ha1"));
         let entry = Override {
@@ -325,6 +360,39 @@ fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another
         pair.kinds(),
         ["service_without_backend", "backend_down", "backend_down"]
     );
+}
+
+#[test]
+fn a_dead_server_behind_a_name_is_a_problem_and_a_new_one_or_a_replica_is_not() {
+    let mut pair = Pair::with_name();
+    pair.resolve(&["10.0.0.1:80", "10.0.0.2:80"]);
+    assert_eq!(pair.kinds(), [""; 0]);
+    pair.check_address("10.0.0.2:80", Some(&CheckFailure::Status(503)));
+    assert_eq!(pair.kinds(), [""; 0]);
+    pair.check_address("10.0.0.2:80", Some(&CheckFailure::Refused));
+    assert_eq!(
+        pair.messages(),
+        ["10.0.0.2:80 of `myweb/web1` is down for `ha1`: it refuses connections"]
+    );
+    pair.set("web1", OverrideValue::State(AdminState::Drain));
+    assert_eq!(pair.kinds(), [""; 0]);
+    pair.set("web1", OverrideValue::State(AdminState::Ready));
+    pair.check_address("10.0.0.1:80", Some(&CheckFailure::Refused));
+    assert_eq!(pair.kinds(), ["backend_down"]);
+}
+
+#[test]
+fn an_address_family_that_has_never_been_up_is_no_problem() {
+    let six = "[2001:db8::1]:80";
+    for failure in [CheckFailure::Refused, CheckFailure::Unreachable] {
+        let mut pair = Pair::with_name();
+        pair.resolve(&["10.0.0.1:80", six]);
+        pair.check_address(six, Some(&failure));
+        assert_eq!(pair.kinds(), [""; 0]);
+        pair.check_address(six, None);
+        pair.check_address(six, Some(&failure));
+        assert_eq!(pair.kinds(), ["backend_address_down"]);
+    }
 }
 
 #[test]
