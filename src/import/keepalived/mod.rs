@@ -6,6 +6,7 @@ mod instance;
 mod routes;
 mod script;
 mod syntax;
+mod variables;
 mod virtual_server;
 
 use std::collections::BTreeMap;
@@ -108,7 +109,7 @@ const BLOCKS: &Unconverted = &[
     ),
     (
         LeftOut,
-        "conditions and variables are not supported",
+        "conditions, unknown variables and variables of several lines are not supported",
         "@* $*",
     ),
 ];

@@ -3,6 +3,7 @@
 use super::super::line::Line;
 use super::super::report::Report;
 use super::super::words::{Format, Word, quote, split_words};
+use super::variables::Variables;
 
 /// More than twice the depth of valid files.
 const MAX_DEPTH: usize = 16;
@@ -13,10 +14,18 @@ pub(super) fn read(text: &str, report: &mut Report) -> Vec<Line> {
         open_blocks: vec![Vec::new()],
         skipped_blocks: 0,
     };
+    let mut variables = Variables::default();
     for (index, line) in text.lines().enumerate() {
         let line_number = index + 1;
+        let line = variables.expand(line).unwrap_or_else(|| {
+            report.left_out(
+                line_number,
+                "the variables of this line contain themselves, or are too long",
+            );
+            line.to_owned()
+        });
         let mut words = Vec::new();
-        for mut word in split_words(line, Format::Keepalived) {
+        for mut word in split_words(&line, Format::Keepalived) {
             if word.has_typographic_quotes {
                 let text = format!(
                     "{}: replaced the typographic quotes, which keepalived reads as part of the text",

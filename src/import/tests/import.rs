@@ -1482,6 +1482,31 @@ fn a_keyword_that_keepalived_only_logs_is_reported_and_switches_no_service_off()
     }
 }
 
+/// Imports an instance with these further `lines`, after the lines `before`.
+fn import_instance(before: &str, lines: &str) -> Imported {
+    let instance = format!("interface eth0\n{lines}\nvirtual_ipaddress {{\n10.0.0.9/24\n}}");
+    let text = format!("{before}\nvrrp_instance a {{\n{instance}\n}}\n");
+    import_texts(&text, "").expect("the file has a VIP")
+}
+
+#[test]
+fn the_variables_of_keepalived_are_replaced_by_their_values() {
+    let definitions = "$P=1\n$P=120\n$OWN=${NET}.1\n$NET=10.0.0 # the subnet\n$LINE=priority $P";
+    let imported = import_instance(definitions, "$LINE\nunicast_src_ip $OWN");
+    let plain = import_instance("", "priority 120\nunicast_src_ip 10.0.0.1");
+    assert_eq!(config(&imported), config(&plain));
+    assert_lacks_only_priorities(&imported);
+    for (definition, expected) in [
+        ("$P=${P}${P}", "contain themselves"),
+        ("$P= \\\n120", "several lines"),
+        ("$PP=120", "`priority $P`"),
+    ] {
+        let imported = import_instance(definition, "priority $P");
+        let reported = remarks(&imported, Severity::LeftOut).concat();
+        assert!(reported.contains(expected), "{reported}");
+    }
+}
+
 #[test]
 fn mail_settings_leave_something_out_only_with_smtp_alert() {
     let is_complete = |alert: &str| {
