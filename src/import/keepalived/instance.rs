@@ -201,13 +201,13 @@ fn read_setting(instance: &mut Instance, statement: &Line, report: &mut Report) 
         }
         "version" => instance.version = read_version(statement, instance.version),
         "authentication" => read_authentication(instance, statement, report),
-        "unicast_src_ip" | "mcast_src_ip" => match parse_host(argument) {
+        "unicast_src_ip" | "mcast_src_ip" => match parse_host(without_prefix(argument)) {
             Some(source) => instance.source = Some(source),
             None => statement.remark(LeftOut, "not a valid address of a node", report),
         },
         "unicast_peer" => {
             for peer in statement.children() {
-                match parse_host(peer.keyword()) {
+                match parse_host(without_prefix(peer.keyword())) {
                     Some(address) => instance.peers.push(address),
                     None => {
                         let text = format!("peer {}: not a valid address of a node", peer.quote());

@@ -1508,6 +1508,13 @@ fn the_variables_of_keepalived_are_replaced_by_their_values() {
 }
 
 #[test]
+fn a_prefix_length_at_a_unicast_address_is_ignored() {
+    let lines = "unicast_src_ip 10.0.0.1/24\nunicast_peer {\n10.0.0.2/24\n}";
+    let plain = lines.replace("/24", "");
+    assert_eq!(import_instance("", lines), import_instance("", &plain));
+}
+
+#[test]
 fn mail_settings_leave_something_out_only_with_smtp_alert() {
     let is_complete = |alert: &str| {
         let mail = "notification_email {\n a@example.net\n }\n smtp_server 10.0.0.1\n smtp_connect_timeout 30";
