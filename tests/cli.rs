@@ -440,6 +440,17 @@ fn an_import_that_cannot_write_to_standard_output_exits_as_one_that_has_written_
 }
 
 #[test]
+fn an_import_names_the_file_that_it_has_written_and_the_vips() {
+    let file = "tests/fixtures/tutorial/keepalived-ha1.conf";
+    let output = run(&["import", "--keepalived", file, "--output", "/dev/null"]);
+    let report = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(
+        report.lines().next(),
+        Some("Wrote `/dev/null`, with the VIP `vi_1`.")
+    );
+}
+
+#[test]
 fn the_report_of_an_import_ends_with_numbered_tasks_and_has_notes_only_on_request() {
     let report = |more: &[&str]| {
         let output = run(&[

@@ -53,6 +53,12 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
             };
             Failure::new(message, hint)
         })?;
+        let vips = match &imported.vips[..] {
+            [] => "no VIP".to_owned(),
+            [name] => format!("the VIP `{name}`"),
+            names => format!("the VIPs `{}`", names.join("`, `")),
+        };
+        print_error(&format!("Wrote `{}`, with {vips}.\n", path.display()));
     } else {
         print_if_open(&imported.toml)?;
     }

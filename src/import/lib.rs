@@ -39,6 +39,8 @@ const NAME_FILES: &str = "name configuration files of keepalived and haproxy";
 pub struct Imported {
     /// The configuration. [`config::parse`] accepts it.
     pub toml: String,
+    /// The names of the VIPs in the configuration.
+    pub vips: Vec<String>,
     /// Remarks on the imported files, ordered by file and line.
     pub report: Vec<ReportLine>,
 }
@@ -142,7 +144,8 @@ pub fn import<'n>(
             report,
         });
     }
-    Ok(Imported { toml, report })
+    let vips = cluster.vips.iter().map(|vip| vip.name.clone()).collect();
+    Ok(Imported { toml, vips, report })
 }
 
 /// Finds the placeholders of Jinja, Go templates, ERB and similar engines.
