@@ -242,7 +242,7 @@ impl Candidate {
         self.peak_priority = self.peak_priority.max(self.priority());
         self.update_eligibility(context);
         self.no_preempt_reason = match state {
-            _ if self.priority() == ADDRESS_OWNER => None,
+            VipState::Active if self.priority() == ADDRESS_OWNER => None,
             VipState::Active => self.no_preempt_reason_in_conflict(context),
             VipState::Initialize | VipState::Backup => {
                 self.no_preempt_reason(holder.map(|(id, ..)| id), context)
@@ -407,7 +407,11 @@ impl Candidate {
         let on_return = (now.since(self.since) < RETURN_TIME)
             .then(on_return)
             .flatten();
-        if !preempt_policy.preempt {
+        if self.priority() == ADDRESS_OWNER {
+            // An address owner preempts regardless of the options (RFC 9568 section 6.1). It waits
+            // only after its return, because it would close clients until its backends are up.
+            on_return
+        } else if !preempt_policy.preempt {
             Some(Reason::NoPreempt)
         } else if self.path.failure.is_some() && !self.path.may_hand_over(now) {
             Some(Reason::PathFailed)
