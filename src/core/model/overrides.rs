@@ -15,7 +15,7 @@ use crate::model::{MemberId, Time};
 
 /// The maximum number of overrides. All of them have to fit into a node's gossip state with its
 /// other values, and a peer must not be able to fill the memory.
-const MAX_OVERRIDES: usize = 100;
+pub const MAX_OVERRIDES: usize = 100;
 
 /// All overrides, one for each target and kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

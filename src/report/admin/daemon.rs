@@ -102,7 +102,10 @@ pub enum OverrideRefused {
     UnknownTarget(String),
     /// The cluster stores no more overrides. If a state and a weight were requested, the state may
     /// be set.
-    #[error("the cluster has the maximum number of overrides")]
+    #[error(
+        "the cluster has the maximum number of overrides, {}; end one, for example with `chinthe ready`, or make the change in the configuration file",
+        chinthe_core::MAX_OVERRIDES
+    )]
     TooMany,
 }
 

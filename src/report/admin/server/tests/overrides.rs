@@ -197,7 +197,11 @@ fn a_request_that_fails_gets_a_problem_with_the_reason() {
             "`state` or `weight`",
         ),
         (drain("ha9"), 404, "there is no node `ha9`"),
-        (drain("full"), 503, "maximum number of overrides"),
+        (
+            drain("full"),
+            503,
+            "maximum number of overrides, 100; end one",
+        ),
         (drain("dropped"), 503, "try again"),
         (" ".repeat(4097), 413, "4096"),
         (" ".repeat(1 << 20), 413, "4096"),
