@@ -225,6 +225,17 @@ pub(super) fn read(
         options.remove(key::SERVICE_BACKEND_FAMILY);
     } else if let Some(family) = required_family {
         options.set(key::SERVICE_BACKEND_FAMILY, family);
+    } else if options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some()
+        && options.get(key::SERVICE_BACKEND_FAMILY).is_none()
+    {
+        // The limit counts for each address, so a dual-stack server would get it twice. haproxy
+        // uses one family, and its own resolver prefers IPv6.
+        let family = if parameters.value("resolvers").is_some() {
+            "prefer-ipv6"
+        } else {
+            "prefer-ipv4"
+        };
+        options.set(key::SERVICE_BACKEND_FAMILY, family);
     }
     if is_name
         && let Some(header) = parameters

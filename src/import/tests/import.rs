@@ -987,6 +987,7 @@ fn the_address_family_of_a_name_is_carried_over() {
             "server a db:80 resolve-prefer ipv4",
             Some("prefer-ipv4"),
         ),
+        ("", "server a db:80 maxconn 10", Some("prefer-ipv6")),
         ("", "server a ipv4@db:80", Some("ipv4")),
         ("", "server a tcp6@db", Some("ipv6")),
         ("", "server-template a 3 ipv6@db:80", Some("ipv6")),
