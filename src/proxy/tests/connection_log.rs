@@ -121,7 +121,14 @@ fn the_end_of_a_connection_names_the_timeout() {
 #[test]
 fn a_client_without_a_backend_has_a_record_too() {
     let (address, _socket) = refusing();
-    let service = start(address, LONG_TIMEOUTS);
+    let connect = Duration::from_millis(100);
+    let service = start(
+        address,
+        Timeouts {
+            connect,
+            ..LONG_TIMEOUTS
+        },
+    );
     assert_eq!(read_to_end(&mut service.connect()), "");
     let record = record(&service);
     assert_eq!(
