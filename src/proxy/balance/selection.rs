@@ -101,6 +101,11 @@ impl BackendSelection {
         has_another
     }
 
+    /// Whether the client has to stay with a silent target: it is sticky, or has no other one.
+    pub(crate) fn has_no_alternative(&self, target: PoolTarget, pools: &PoolTable) -> bool {
+        pools.needs_address(self.service) || !pools.has_untried(self.service, &[target.endpoint()])
+    }
+
     /// Whether an earlier attempt of this connection has failed or was too slow.
     pub(crate) fn is_retry(&self) -> bool {
         !self.tried.is_empty() || self.is_second_chance

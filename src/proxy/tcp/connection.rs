@@ -88,6 +88,10 @@ struct Queued {
 /// The time until backends that have all failed get the next attempts of the same client.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
+/// A client without another backend tries a silent one for at least this time. TCP repeats a lost
+/// SYN after 1 s (RFC 6298, section 2.1), so a shorter connect timeout says nothing about the backend.
+const LOST_SYN_TIME: Duration = Duration::from_millis(1500);
+
 #[derive(Debug)]
 struct Connecting {
     selection: BackendSelection,
@@ -866,16 +870,22 @@ impl Connection {
         // An error after a long silence, such as that of ARP, is no answer of the backend.
         let was_silent = reason == ConnectFailure::Timeout
             || attempt.is_overdue() && reason != ConnectFailure::Refused;
-        let has_health_check = !context.pools.verdict_time(self.service).is_zero();
-        let stays = was_silent && has_health_check && context.pools.needs_address(self.service);
-        connecting.selection.exclude(attempt.target);
-        context.report_connect_failure(self.service, attempt.target, reason);
-        self.abandon_attempt(context);
-        if stays {
-            self.await_verdict(slot, context)
+        let target = attempt.target;
+        let tried_for = context.now.since(self.accepted_at + connecting.queued_for);
+        let may_answer =
+            was_silent && tried_for < context.retry_time(self.service).max(LOST_SYN_TIME);
+        if may_answer
+            && connecting
+                .selection
+                .has_no_alternative(target, &context.pools)
+        {
+            context.count_retry(self.service, self.record.as_deref_mut());
         } else {
-            self.connect(None, slot, context)
+            connecting.selection.exclude(target);
         }
+        context.report_connect_failure(self.service, target, reason);
+        self.abandon_attempt(context);
+        self.connect(None, slot, context)
     }
 
     /// Gives up an overdue attempt if another backend is left. Otherwise the attempt continues.

@@ -189,7 +189,7 @@ fn an_overdue_connect_is_given_up_for_the_next_backend_before_the_timeout() {
 #[test]
 fn the_last_backend_has_the_whole_connect_timeout() {
     let silent = SilentBackend::new();
-    let service = with_connect_timeout(Duration::from_secs(1)).start(&[(silent.address, 1)]);
+    let service = with_connect_timeout(Duration::from_secs(2)).start(&[(silent.address, 1)]);
     assert_eq!(service.greeting(), "");
     let timeout = failed(0, silent.address, ConnectFailure::Timeout);
     // If this machine stalls, the timeout can expire before the worker checks whether the connect

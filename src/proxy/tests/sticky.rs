@@ -100,3 +100,17 @@ fn a_client_waits_for_a_place_at_its_full_backend() {
     second.shutdown(std::net::Shutdown::Write).unwrap();
     assert_eq!(read_to_end(&mut second), "own");
 }
+
+#[test]
+fn a_client_gets_the_next_backend_if_its_own_stays_silent_without_a_verdict() {
+    let own = SilentBackend::new();
+    let other = Backend::greeting("other");
+    let (service, mut pool) = start(own.address, &other, Duration::from_millis(200));
+    pool.verdict_time = Duration::from_millis(200);
+    service.set_pool(&pool);
+    assert_eq!(service.greeting(), "other");
+    assert!(
+        service.service_counters().retries > 1,
+        "one lost SYN must not move the client"
+    );
+}
