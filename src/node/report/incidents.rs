@@ -152,6 +152,11 @@ impl Incidents {
             .is_some_and(|at| now.since(*at) < 2 * RECENT)
     }
 
+    /// When a client of the service was last closed because no backend served it.
+    pub(crate) fn turned_away_at(&self, service: ServiceId) -> Option<Time> {
+        self.turned_away.get(&service).copied()
+    }
+
     pub(crate) fn turns_clients_away(&self, service: ServiceId, now: Time) -> bool {
         self.turned_away
             .get(&service)

@@ -472,6 +472,7 @@ impl Search<'_> {
         // clients away, which happens when backends pass their checks but refuse connections.
         if !is_served && service.is_healthy().is_some()
             || incidents.turns_clients_away(service.id(), *now)
+            || self.is_still_full(service)
         {
             let reasons = backends().map(|(configured, backend)| {
                 (
@@ -504,6 +505,28 @@ impl Search<'_> {
         }
 
         self.in_replies(service);
+    }
+
+    /// Whether a client was turned away, and no place has been free since. The next client of a quiet
+    /// service comes much later, and fails, too.
+    fn is_still_full(&self, service: &Service) -> bool {
+        let Snapshot {
+            core, incidents, ..
+        } = self.snapshot;
+        let Some(turned_away_at) = incidents.turned_away_at(service.id()) else {
+            return false;
+        };
+        let is_full = |backend| self.traffic.is_full_since(backend, turned_away_at);
+        if !service.backends().iter().map(Backend::id).any(is_full) {
+            return false;
+        }
+        let pool = core.pool(service.id()).unwrap_or_default();
+        let mut in_use = pool.backends_in_use().into_iter();
+        if pool.balance.needs_client_address() {
+            in_use.any(is_full)
+        } else {
+            in_use.all(is_full)
+        }
     }
 
     /// Reports each backend that leaves connections without a reply, and the service too if all its

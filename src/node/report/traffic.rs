@@ -20,6 +20,9 @@ const SILENT_TIME: Duration = Duration::from_secs(10);
 pub(crate) struct TrafficWatch {
     /// When each backend was last seen at its `max_connections`. Old entries are removed.
     pub(crate) full_backends: BTreeMap<BackendId, Time>,
+    /// The backends that are full now: their total and open connections, and since when these
+    /// numbers are unchanged.
+    occupied: BTreeMap<BackendId, ((u64, u64), Time)>,
     /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
@@ -39,6 +42,7 @@ impl TrafficWatch {
             .retain(|_, at| now.since(*at) < 2 * RECENT);
         self.silences
             .retain(|id, _| counters.backends.contains_key(id));
+        let occupied_before = std::mem::take(&mut self.occupied);
         for service in &config.services {
             for backend in &service.backends {
                 let Some(counted) = counters.backends.get(&backend.id) else {
@@ -49,6 +53,11 @@ impl TrafficWatch {
                     .is_some_and(|limit| counted.active >= limit as u64)
                 {
                     self.full_backends.insert(backend.id, now);
+                    let numbers = (counted.connections, counted.active);
+                    let before = occupied_before.get(&backend.id).copied();
+                    let unchanged = before.filter(|(earlier, _)| *earlier == numbers);
+                    self.occupied
+                        .insert(backend.id, unchanged.unwrap_or((numbers, now)));
                 }
                 if counted.unanswered > 0 {
                     let silence = self.silences.entry(backend.id).or_default();
@@ -86,6 +95,13 @@ impl TrafficWatch {
                 }
             }
         }
+    }
+
+    /// Whether the backend is full, and no place at it has been free since `time`.
+    pub(crate) fn is_full_since(&self, backend: BackendId, time: Time) -> bool {
+        self.occupied
+            .get(&backend)
+            .is_some_and(|(_, since)| *since <= time)
     }
 
     fn has_streak_in(&self, service: &config::Service) -> bool {

@@ -216,9 +216,15 @@ impl Problem {
                 }
                 // Two hints are enough: the operator has to make only one backend usable.
                 hints.truncate(2);
+                let has = |wanted| backends.first.iter().any(|(_, why)| *why == wanted);
+                let for_whom = if has(Unusable::Full) && has(Unusable::NotTried) {
+                    " for some clients"
+                } else {
+                    ""
+                };
                 of_cluster(
                     service,
-                    format!("no backend of `{service}` is usable: {reasons}"),
+                    format!("no backend of `{service}` is usable{for_whom}: {reasons}"),
                     &hints.join("; "),
                 )
             }
@@ -808,7 +814,7 @@ fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
         ),
         Unusable::NotTried => (
             "was not tried",
-            "a later backend gets clients when the earlier ones are down or drained",
+            "a client of a primary, or a sticky one, gets another backend when its own is down or drained",
         ),
     }
 }

@@ -665,6 +665,29 @@ fn a_backend_is_not_silent_if_it_never_replies_or_gets_no_clients_any_more() {
 }
 
 #[test]
+fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_free() {
+    let mut pair = Pair::with(&[
+        ("name = 'web1'", "name = 'web1'\nmax_connections = 2"),
+        (
+            "path_check = false",
+            "path_check = false\nbalance = 'source'",
+        ),
+    ]);
+    let web1 = backend_id("myweb", "web1");
+    pair.counters.backends.entry(web1).or_default().active = 2;
+    pair.relay("web1", 1, 0, 0);
+    assert_eq!(pair.kinds(), [""; 0]);
+    let Snapshot { incidents, now, .. } = &mut pair.own;
+    incidents.record_turned_away(service_id("myweb"), *now);
+    pair.relay("web1", 30, 0, 0);
+    assert_eq!(pair.kinds(), ["service_without_backend"]);
+    assert!(pair.messages()[0].contains("for some clients"));
+    pair.counters.backends.entry(web1).or_default().connections += 1;
+    pair.relay("web1", 1, 0, 0);
+    assert_eq!(pair.kinds(), [""; 0]);
+}
+
+#[test]
 fn a_backend_that_got_no_client_is_not_blamed() {
     let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
     let Snapshot { incidents, now, .. } = &mut pair.own;
