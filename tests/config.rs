@@ -179,6 +179,24 @@ fn the_example_file_has_every_option() {
 }
 
 #[test]
+fn the_names_of_a_forwarded_service_prefer_the_family_of_its_listeners() {
+    use chinthe_config::Family;
+    for (listen, expected) in [
+        ("'0.0.0.0:80'", Family::PreferIpv4),
+        ("'[::]:80'", Family::PreferIpv6),
+        ("'0.0.0.0:80', '[::]:80'", Family::Any),
+    ] {
+        let config = valid(&format!(
+            "[cluster]\nname = 'a'\nseeds = []\n\
+             [[vip]]\nname = 'v'\naddresses = ['192.0.2.69', '2001:db8::69']\ninterface = 'eth1'\n\
+             [[service]]\nname = 'db'\nlisten = [{listen}]\nforward = 'kernel'\n\
+             backend = [{{ name = 'db', address = 'db.example:80' }}]"
+        ));
+        assert_eq!(config.services[0].backends[0].family, expected);
+    }
+}
+
+#[test]
 fn a_family_selects_addresses_and_only_a_preference_falls_back_to_the_others() {
     let four = "192.0.2.1:80".parse().unwrap();
     let six = "[2001:db8::1]:80".parse().unwrap();

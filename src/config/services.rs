@@ -9,7 +9,7 @@ use chinthe_wire::service_id;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::backends::backends;
+use super::backends::{Family, backends};
 use super::file::{At, Section};
 use super::options::{self as key, Setting};
 use super::report::{Findings, shown};
@@ -136,10 +136,15 @@ pub struct Timeouts {
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
     let name = section.get(key::SERVICE_NAME);
     let timeout = section.section(key::SERVICE_TIMEOUT);
+    let listen: Vec<SocketAddr> = listeners(section).map(|at| at.value).collect();
+    let mut backends = backends(section, findings);
+    if forward(section) == Forward::Kernel {
+        prefer_family_of(&listen, &mut backends);
+    }
     Service {
         id: service_id(&name),
         name,
-        listen: listeners(section).map(|at| at.value).collect(),
+        listen,
         shared_ports: Vec::new(),
         listeners: Vec::new(),
         keep_port: section.get(key::SERVICE_KEEP_PORT),
@@ -169,7 +174,23 @@ pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service
         },
         has_idle_timeout: !timeout.is_default(key::SERVICE_TIMEOUT_CLIENT)
             || !timeout.is_default(key::SERVICE_TIMEOUT_SERVER),
-        backends: backends(section, findings),
+        backends,
+    }
+}
+
+/// The kernel doesn't forward from one IP version to the other. An address of the other family
+/// would count its backend as up, and so keep the clients from the backup.
+fn prefer_family_of(listen: &[SocketAddr], backends: &mut [Backend]) {
+    let family = match listen.iter().filter(|address| address.is_ipv4()).count() {
+        0 => Family::PreferIpv6,
+        count if count == listen.len() => Family::PreferIpv4,
+        _ => return,
+    };
+    for backend in backends
+        .iter_mut()
+        .filter(|backend| backend.family == Family::Any)
+    {
+        backend.family = family;
     }
 }
 
