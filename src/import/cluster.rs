@@ -50,6 +50,11 @@ pub(super) fn combine(
         globals.extend(first);
     }
     let mut services = merge_services(services, reports);
+    let has_virtual_server = services.iter().any(|service| service.file < nodes.len());
+    if has_virtual_server && globals.get(key::PROXY_MAX_CONNECTIONS).is_some() {
+        let text = "`maxconn` of `global` now also counts the connections and idle UDP sessions of keepalived's virtual servers; raise `proxy.max_connections`, or remove it";
+        reports[nodes.len()].left_out(0, text);
+    }
     let addresses = node_addresses(nodes);
     let names = node_names(nodes, &addresses, host.name, reports);
     let mut seeds: Vec<IpAddr> = addresses.iter().flatten().copied().collect();

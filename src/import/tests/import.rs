@@ -1015,6 +1015,21 @@ fn the_address_family_of_a_name_is_carried_over() {
 }
 
 #[test]
+fn a_global_maxconn_that_now_limits_a_virtual_server_is_reported() {
+    let keepalived =
+        "virtual_server 10.0.0.9 53 {\n protocol UDP\n real_server 10.0.0.3 53 {\n }\n}\n";
+    let haproxy = "global\n maxconn 100\nlisten a\n bind :80\n server a 10.0.0.3:80\n";
+    for (keepalived, expected) in [(keepalived, true), ("", false)] {
+        let imported = import_texts(keepalived, haproxy).expect("the files have a service");
+        let mut lines = imported.report.iter().map(ToString::to_string);
+        assert_eq!(
+            lines.any(|line| line.contains("`proxy.max_connections`")),
+            expected
+        );
+    }
+}
+
+#[test]
 fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
     for (balance, expected) in [
         ("", "10.0.0.3:80"),
