@@ -490,9 +490,11 @@ impl Search<'_> {
         let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
         let own_limit = configured.max_connections.unwrap_or(0) as u64;
         let is_node_full = is_at_limit(self.counters.proxied, self.counters.connections_limit);
+        // A new UDP client replaces an idle session, so a healthy UDP service can be at its limit.
+        let clients_wait = configured.transport == config::Transport::Tcp;
         if is_node_full
             || counted.is_some_and(|counted| {
-                counted.full_workers > 0 || is_at_limit(counted.active, own_limit)
+                counted.full_workers > 0 || clients_wait && is_at_limit(counted.active, own_limit)
             })
         {
             self.found.push(Problem::ConnectionLimit {

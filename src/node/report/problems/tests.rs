@@ -688,6 +688,24 @@ fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_fr
 }
 
 #[test]
+fn a_udp_service_at_its_limit_is_a_problem_only_if_it_drops_clients() {
+    let mut pair = Pair::with(&[(
+        "path_check = false",
+        "path_check = false\nprotocol = 'udp'\nmax_connections = 2\ncheck = { type = 'tcp' }",
+    )]);
+    for (full_workers, expected) in [(0, &[][..]), (1, &["connection_limit"])] {
+        let counted = pair
+            .counters
+            .services
+            .entry(service_id("myweb"))
+            .or_default();
+        counted.active = 2;
+        counted.full_workers = full_workers;
+        assert_eq!(pair.kinds(), expected);
+    }
+}
+
+#[test]
 fn a_backend_that_got_no_client_is_not_blamed() {
     let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
     let Snapshot { incidents, now, .. } = &mut pair.own;
