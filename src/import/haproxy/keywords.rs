@@ -138,7 +138,7 @@ const PROXY_HEADER: &str = "chinthe's PROXY header has only addresses";
 const KEEPALIVE: &str = "not needed; chinthe sends TCP keepalives where the timeouts are long";
 const HAPROXYS_LOGS: &str = "haproxy's logs only; see `chinthe events` and the metrics";
 const DAEMONS_LOG: &str = "chinthe logs to standard error; `log.syslog` is for connections";
-const RETRIES: &str = "not needed; after a failed connect chinthe always tries the next backend. A client of a primary waits until the health check has decided, and then gets it or the backup";
+const RETRIES: &str = "not needed; after a failed connect chinthe tries the next backend. A client of a primary, or a sticky client of a silent server, waits until the health check has decided, and then gets that server or the next one";
 const TERMINATION: &str = "chinthe doesn't decrypt TLS. Either the servers do it: send clients to a port where they speak TLS, which passes through unchanged. Or a TLS server does it: put it between chinthe and the servers, as the backend";
 const ONLY_WITH_TLS: &str = "only concerns TLS";
 pub(super) const OWN_ALGORITHMS: &str =
@@ -597,7 +597,16 @@ pub(super) const SERVER: &[Row] = &[
     ),
     (
         Reported(Note, "names are resolved regularly by the host's resolver"),
-        "resolvers resolve-prefer resolve-opts",
+        "resolvers resolve-opts",
+    ),
+    (
+        Sets(|words, options| {
+            options.set(
+                key::SERVICE_BACKEND_FAMILY,
+                &format!("prefer-{}", only(words)),
+            )
+        }),
+        "resolve-prefer",
     ),
     (
         Reported(Note, ONLY_WITH_TLS),

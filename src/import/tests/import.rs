@@ -978,6 +978,58 @@ fn dispatch_and_server_template_are_backends() {
 }
 
 #[test]
+fn the_address_family_of_a_name_is_carried_over() {
+    let prefer = "default-server resolve-prefer ipv6\n";
+    for (defaults, line, expected) in [
+        ("", "server a db:80", None),
+        (
+            "",
+            "server a db:80 resolve-prefer ipv4",
+            Some("prefer-ipv4"),
+        ),
+        ("", "server a db:80 maxconn 10", Some("prefer-ipv6")),
+        ("", "server a ipv4@db:80", Some("ipv4")),
+        ("", "server a tcp6@db", Some("ipv6")),
+        ("", "server-template a 3 ipv6@db:80", Some("ipv6")),
+        ("", "server-template a 3 ipv4@_db._tcp.test", Some("ipv4")),
+        (prefer, "server a db:80", Some("prefer-ipv6")),
+        (
+            prefer,
+            "server a db:80 resolve-prefer ipv4",
+            Some("prefer-ipv4"),
+        ),
+        (prefer, "server a ipv4@db:80", Some("ipv4")),
+        (
+            prefer,
+            "server-template a 3 _db._tcp.test",
+            Some("prefer-ipv6"),
+        ),
+        (prefer, "server a ipv4@10.0.0.3:80", None),
+    ] {
+        let imported = listen(&format!("{defaults}{line} check resolvers dns"));
+        assert!(imported.is_complete(), "{line}: {:?}", imported.report);
+        let written = imported.toml.split_once("family = \"");
+        let family = written.and_then(|(_, rest)| rest.split('"').next());
+        assert_eq!(family, expected, "{defaults}{line}");
+    }
+}
+
+#[test]
+fn a_global_maxconn_that_now_limits_a_virtual_server_is_reported() {
+    let keepalived =
+        "virtual_server 10.0.0.9 53 {\n protocol UDP\n real_server 10.0.0.3 53 {\n }\n}\n";
+    let haproxy = "global\n maxconn 100\nlisten a\n bind :80\n server a 10.0.0.3:80\n";
+    for (keepalived, expected) in [(keepalived, true), ("", false)] {
+        let imported = import_texts(keepalived, haproxy).expect("the files have a service");
+        let mut lines = imported.report.iter().map(ToString::to_string);
+        assert_eq!(
+            lines.any(|line| line.contains("`proxy.max_connections`")),
+            expected
+        );
+    }
+}
+
+#[test]
 fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
     for (balance, expected) in [
         ("", "10.0.0.3:80"),
@@ -1239,7 +1291,7 @@ listen redis
  tcp-check expect string PONG
  tcp-check send-binary 00
  tcp-check expect binary 00
- server s 10.0.0.3:6379 check
+ server s ipv4@redis:6379 check
 listen mysql
  bind *:3306
  option mysql-check user haproxy
@@ -1444,6 +1496,38 @@ fn a_keyword_that_keepalived_only_logs_is_reported_and_switches_no_service_off()
     for line in ["include check.conf", "@ha1 connect_port 81", "$CHECK"] {
         assert_eq!(config(&import(line)).services.len(), 0, "{line}");
     }
+}
+
+/// Imports an instance with these further `lines`, after the lines `before`.
+fn import_instance(before: &str, lines: &str) -> Imported {
+    let instance = format!("interface eth0\n{lines}\nvirtual_ipaddress {{\n10.0.0.9/24\n}}");
+    let text = format!("{before}\nvrrp_instance a {{\n{instance}\n}}\n");
+    import_texts(&text, "").expect("the file has a VIP")
+}
+
+#[test]
+fn the_variables_of_keepalived_are_replaced_by_their_values() {
+    let definitions = "$P=1\n$P=120\n$OWN=${NET}.1\n$NET=10.0.0 # the subnet\n$LINE=priority $P";
+    let imported = import_instance(definitions, "$LINE\nunicast_src_ip $OWN");
+    let plain = import_instance("", "priority 120\nunicast_src_ip 10.0.0.1");
+    assert_eq!(config(&imported), config(&plain));
+    assert_lacks_only_priorities(&imported);
+    for (definition, expected) in [
+        ("$P=${P}${P}", "contain themselves"),
+        ("$P= \\\n120", "several lines"),
+        ("$PP=120", "`priority $P`"),
+    ] {
+        let imported = import_instance(definition, "priority $P");
+        let reported = remarks(&imported, Severity::LeftOut).concat();
+        assert!(reported.contains(expected), "{reported}");
+    }
+}
+
+#[test]
+fn a_prefix_length_at_a_unicast_address_is_ignored() {
+    let lines = "unicast_src_ip 10.0.0.1/24\nunicast_peer {\n10.0.0.2/24\n}";
+    let plain = lines.replace("/24", "");
+    assert_eq!(import_instance("", lines), import_instance("", &plain));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::snapshot::{Snapshot, other_role};
+use super::snapshot::{Snapshot, is_other_role, other_role};
 use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use chinthe_config::{self as config, CheckKind, Config};
@@ -440,6 +440,11 @@ impl Search<'_> {
             });
             self.found.extend(failures);
         }
+        if service.backends().iter().any(Backend::has_name) {
+            for (configured, backend) in backends() {
+                self.in_addresses(service, configured, backend);
+            }
+        }
         let mut has_backend_elsewhere = false;
         if service
             .backends()
@@ -467,6 +472,7 @@ impl Search<'_> {
         // clients away, which happens when backends pass their checks but refuse connections.
         if !is_served && service.is_healthy().is_some()
             || incidents.turns_clients_away(service.id(), *now)
+            || self.is_still_full(service)
         {
             let reasons = backends().map(|(configured, backend)| {
                 (
@@ -484,9 +490,11 @@ impl Search<'_> {
         let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
         let own_limit = configured.max_connections.unwrap_or(0) as u64;
         let is_node_full = is_at_limit(self.counters.proxied, self.counters.connections_limit);
+        // A new UDP client replaces an idle session, so a healthy UDP service can be at its limit.
+        let clients_wait = configured.transport == config::Transport::Tcp;
         if is_node_full
             || counted.is_some_and(|counted| {
-                counted.full_workers > 0 || is_at_limit(counted.active, own_limit)
+                counted.full_workers > 0 || clients_wait && is_at_limit(counted.active, own_limit)
             })
         {
             self.found.push(Problem::ConnectionLimit {
@@ -499,6 +507,28 @@ impl Search<'_> {
         }
 
         self.in_replies(service);
+    }
+
+    /// Whether a client was turned away, and no place has been free since. The next client of a quiet
+    /// service comes much later, and fails, too.
+    fn is_still_full(&self, service: &Service) -> bool {
+        let Snapshot {
+            core, incidents, ..
+        } = self.snapshot;
+        let Some(turned_away_at) = incidents.turned_away_at(service.id()) else {
+            return false;
+        };
+        let is_full = |backend| self.traffic.is_full_since(backend, turned_away_at);
+        if !service.backends().iter().map(Backend::id).any(is_full) {
+            return false;
+        }
+        let pool = core.pool(service.id()).unwrap_or_default();
+        let mut in_use = pool.backends_in_use().into_iter();
+        if pool.balance.needs_client_address() {
+            in_use.any(is_full)
+        } else {
+            in_use.all(is_full)
+        }
     }
 
     /// Reports each backend that leaves connections without a reply, and the service too if all its
@@ -561,6 +591,19 @@ impl Search<'_> {
             });
         }
         belongs_elsewhere
+    }
+
+    /// Reports each dead server behind the name of a backend that is still up.
+    fn in_addresses(&mut self, service: &Service, configured: &config::Backend, backend: &Backend) {
+        for (address, failure) in backend.failed_addresses() {
+            if backend.admin() == AdminState::Ready && !is_other_role(configured, failure) {
+                self.found.push(Problem::BackendAddressDown {
+                    backend: (service, backend).into(),
+                    address,
+                    failure: failure.clone(),
+                });
+            }
+        }
     }
 
     /// Whether this node holds a VIP that the clients of a service use: one that tracks the service,

@@ -1,0 +1,384 @@
+//! Which backend a new connection tries first, and which ones after that.
+
+use std::net::IpAddr;
+
+use super::pools::{Criteria, Demand, PoolTable};
+use crate::limits::load::BackendPermit;
+use crate::model::plan::ServiceIndex;
+use chinthe_core::{EndpointId, PoolTarget};
+
+/// Chooses the backends that one connection tries, one after the other.
+#[derive(Debug)]
+pub(crate) struct BackendSelection {
+    service: ServiceIndex,
+    client: Criteria,
+    /// Nearly always empty, and then without an allocation.
+    tried: Vec<EndpointId>,
+    /// Those in `tried` that were only slow. They get a second chance after all others have failed.
+    slow: Vec<EndpointId>,
+    is_second_chance: bool,
+}
+
+impl BackendSelection {
+    /// `address` is that of the client, if [`PoolTable::needs_address`].
+    pub(crate) fn new(service: ServiceIndex, turn: usize, address: Option<IpAddr>) -> Self {
+        let client = Criteria::new(turn, address);
+        Self {
+            service,
+            client,
+            tried: Vec::new(),
+            slow: Vec::new(),
+            is_second_chance: false,
+        }
+    }
+
+    /// Lets the client have the next best target instead of an unchecked one.
+    pub(crate) fn skip_unchecked(&mut self) {
+        self.client.waits_for_check = false;
+    }
+
+    /// Lets a sticky client have the next best target instead of a full one.
+    pub(crate) fn skip_full(&mut self) {
+        self.client.waits_for_place = false;
+    }
+
+    /// Keeps the client's first choice from overtaking the clients in the queue.
+    pub(crate) fn stay_behind_queue(&mut self) {
+        self.client.is_behind_queue = true;
+    }
+
+    /// The next backend to try.
+    pub(crate) fn next(&mut self, pools: &PoolTable) -> Option<(PoolTarget, BackendPermit)> {
+        let next = pools.take(self.service, self.client, &self.tried);
+        self.client.is_behind_queue = false;
+        if next.is_some() || self.slow.is_empty() {
+            return next;
+        }
+        self.is_second_chance = true;
+        self.tried.retain(|tried| !self.slow.contains(tried));
+        self.slow.clear();
+        pools.take(self.service, self.client, &self.tried)
+    }
+
+    /// After [`next`](Self::next) has found no target: whether all that the client may get have
+    /// failed. Otherwise one is full or unchecked, or the service has none.
+    pub(crate) fn has_tried_all(&self, pools: &PoolTable) -> bool {
+        self.is_retry() && !pools.has_untried(self.service, &self.tried)
+    }
+
+    /// What the client waits for in the queue.
+    pub(crate) fn demand(&self, pools: &PoolTable) -> Demand {
+        pools.demand(self.service, self.client, &self.tried)
+    }
+
+    /// Excludes a target to which the connect failed.
+    pub(crate) fn exclude(&mut self, target: PoolTarget) {
+        self.tried.push(target.endpoint());
+    }
+
+    /// Makes the excluded targets possible again.
+    pub(crate) fn forget_failures(&mut self) {
+        self.tried.clear();
+    }
+
+    /// Excludes a target whose answer is overdue, if the client may get another one. Returns whether
+    /// it may. A sticky client stays while its target is in the pool.
+    pub(crate) fn exclude_slow(&mut self, target: PoolTarget, pools: &PoolTable) -> bool {
+        if pools.has_replaced(self.service, &target) {
+            self.exclude(target);
+            return true;
+        }
+        if pools.needs_address(self.service) {
+            return false;
+        }
+        self.exclude(target);
+        let has_another = pools.has_another(self.service, self.client, &self.tried);
+        if has_another {
+            self.slow.push(target.endpoint());
+        } else {
+            self.tried.pop();
+        }
+        has_another
+    }
+
+    /// Whether the client has to stay with a silent target: it is sticky, or has no other one.
+    pub(crate) fn has_no_alternative(&self, target: PoolTarget, pools: &PoolTable) -> bool {
+        pools.needs_address(self.service) || !pools.has_untried(self.service, &[target.endpoint()])
+    }
+
+    /// Whether an earlier attempt of this connection has failed or was too slow.
+    pub(crate) fn is_retry(&self) -> bool {
+        !self.tried.is_empty() || self.is_second_chance
+    }
+
+    /// Whether slow backends are being tried again. They then have the whole connect timeout.
+    pub(crate) fn is_second_chance(&self) -> bool {
+        self.is_second_chance
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::balance::pools::BalancedPool;
+    use chinthe_core::{BackendId, Balance, Pool};
+
+    const SERVICE: ServiceIndex = ServiceIndex::at(0);
+
+    fn target(backend: u64, weight: u16) -> PoolTarget {
+        PoolTarget::new(BackendId(backend), (Ipv4Addr::LOCALHOST, 80).into(), weight)
+    }
+
+    fn pool_table(targets: Vec<PoolTarget>, fallback: Vec<PoolTarget>) -> PoolTable {
+        table(Pool {
+            targets,
+            fallback,
+            ..Pool::default()
+        })
+    }
+
+    fn table(pool: Pool) -> PoolTable {
+        PoolTable::new(vec![BalancedPool::new(pool, |_| Arc::default())], 1)
+    }
+
+    /// The order in which a connection tries the backends when every attempt fails.
+    fn attempts(pools: &PoolTable, turn: usize) -> Vec<u64> {
+        let mut selection = BackendSelection::new(SERVICE, turn, None);
+        let mut attempts = Vec::new();
+        while let Some((target, _place)) = selection.next(pools) {
+            selection.exclude(target);
+            attempts.push(target.backend.0);
+        }
+        attempts
+    }
+
+    #[test]
+    fn a_connection_tries_each_target_and_then_each_fallback_once() {
+        let pools = pool_table(
+            vec![target(0, 1), target(2, 2), target(4, 0)],
+            vec![target(1, 1), target(2, 1)],
+        );
+        assert_eq!(attempts(&pools, 0), [2, 0, 1]);
+        assert_eq!(attempts(&pools, 1), [0, 2, 1]);
+    }
+
+    #[test]
+    fn a_connection_tries_each_address_of_a_backend() {
+        let at = |port| PoolTarget {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            ..target(1, 1)
+        };
+        assert_eq!(
+            attempts(
+                &pool_table(vec![at(80), at(81), target(2, 1)], vec![at(82)]),
+                0
+            ),
+            [1, 1, 2, 1]
+        );
+    }
+
+    #[test]
+    fn a_service_without_targets_uses_its_fallback() {
+        assert_eq!(attempts(&pool_table(vec![], vec![target(3, 0)]), 17), [3]);
+    }
+
+    #[test]
+    fn a_service_that_is_not_in_the_pool_table_has_no_target() {
+        let mut selection = BackendSelection::new(ServiceIndex::at(5), 0, None);
+        assert!(selection.next(&pool_table(vec![], vec![])).is_none());
+    }
+
+    /// The backends of this many clients, whose connections stay open.
+    fn chosen(balance: Balance, targets: Vec<PoolTarget>, clients: u32) -> Vec<u64> {
+        let pools = table(Pool {
+            balance,
+            targets,
+            ..Pool::default()
+        });
+        let choose = |client: u32| {
+            let address = Some(Ipv4Addr::from_bits(client).into());
+            let (target, permit) =
+                BackendSelection::new(SERVICE, client as usize, address).next(&pools)?;
+            permit.keep();
+            Some(target.backend.0)
+        };
+        (0..clients).map_while(choose).collect()
+    }
+
+    fn count(chosen: &[u64], backend: u64) -> usize {
+        chosen.iter().filter(|chosen| **chosen == backend).count()
+    }
+
+    #[test]
+    fn with_leastconn_open_connections_follow_the_weights_exactly() {
+        let chosen = chosen(
+            Balance::LeastConnections,
+            vec![target(0, 1), target(1, 2), target(2, 0)],
+            300,
+        );
+        assert_eq!(
+            [0, 1, 2].map(|backend| count(&chosen, backend)),
+            [100, 200, 0]
+        );
+    }
+
+    #[test]
+    fn with_leastconn_a_backend_with_two_addresses_gets_no_more_and_no_less() {
+        let at = |port| PoolTarget {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            ..target(1, 1)
+        };
+        let chosen = chosen(
+            Balance::LeastConnections,
+            vec![target(0, 2), at(80), at(81)],
+            300,
+        );
+        assert_eq!([0, 1].map(|backend| count(&chosen, backend)), [150, 150]);
+    }
+
+    #[test]
+    fn leastconn_and_max_connections_count_each_address_of_a_backend() {
+        let at = |port| PoolTarget {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            max_connections: Some(3),
+            ..target(1, 1)
+        };
+        let targets = vec![at(80), at(81)];
+        let pools = table(Pool {
+            balance: Balance::LeastConnections,
+            targets,
+            ..Pool::default()
+        });
+        let connect = |turn| BackendSelection::new(SERVICE, turn, None).next(&pools);
+        let mut open: Vec<_> = (0..9).map_while(connect).collect();
+        assert_eq!(open.len(), 6);
+        open.retain(|(target, _)| target.address.port() == 80);
+        open.pop();
+        let next: Vec<_> = (0..2).map_while(connect).collect();
+        assert_eq!(
+            next.iter()
+                .map(|(target, _)| target.address.port())
+                .collect::<Vec<_>>(),
+            [81, 81]
+        );
+    }
+
+    #[test]
+    fn with_first_a_backend_is_used_when_the_ones_before_have_reached_their_limits() {
+        let limited = |backend| PoolTarget {
+            max_connections: Some(2),
+            ..target(backend, 1)
+        };
+        assert_eq!(
+            chosen(Balance::First, vec![limited(0), limited(1)], 9),
+            [0, 0, 1, 1]
+        );
+    }
+
+    #[test]
+    fn a_light_backend_gets_clients_also_if_they_come_one_at_a_time() {
+        for (balance, share) in [(Balance::LeastConnections, 2000), (Balance::Random, 1000)] {
+            let pools = table(Pool {
+                balance,
+                targets: vec![target(0, 1), target(1, 3)],
+                ..Pool::default()
+            });
+            let chosen: Vec<u64> = (0..4000).map(|turn| attempts(&pools, turn)[0]).collect();
+            assert!(count(&chosen, 0).abs_diff(share) < 100, "{balance:?}");
+        }
+    }
+
+    #[test]
+    fn with_random_all_backends_get_about_their_share() {
+        let chosen = chosen(
+            Balance::Random,
+            vec![target(0, 1), target(1, 1), target(2, 2)],
+            4000,
+        );
+        for (backend, share) in [(0, 1000), (1, 1000), (2, 2000)] {
+            let count = count(&chosen, backend);
+            assert!(
+                count.abs_diff(share) < share / 20,
+                "{count} instead of {share}"
+            );
+        }
+        assert_ne!(chosen[..8], [0, 1, 2, 2, 0, 1, 2, 2]);
+    }
+
+    #[test]
+    fn with_source_a_lost_backend_moves_only_its_own_clients() {
+        let at = |backend: u64| PoolTarget {
+            address: ([192, 0, 2, backend as u8], 80).into(),
+            ..target(backend, 1)
+        };
+        let before = chosen(Balance::Source, vec![at(0), at(1), at(2), at(3)], 4000);
+        let after = chosen(Balance::Source, vec![at(0), at(1), at(3)], 4000);
+        for (before, after) in before.iter().zip(&after) {
+            assert!(*before == 2 || before == after);
+        }
+        for backend in [0, 1, 2, 3] {
+            let count = count(&before, backend);
+            assert!(
+                count.abs_diff(1000) < 150,
+                "{count} clients for one of four backends"
+            );
+        }
+    }
+
+    #[test]
+    fn with_source_a_client_gets_one_server_on_all_ports_and_instances_on_one_address_differ() {
+        let on_port = |port: u16| {
+            let at = |(backend, host, instance)| PoolTarget {
+                address: ([192, 0, 2, host], port + instance).into(),
+                instance,
+                ..target(backend, 1)
+            };
+            chosen(
+                Balance::Source,
+                [(0, 1, 0), (1, 1, 1), (2, 2, 0)].map(at).into(),
+                3000,
+            )
+        };
+        let chosen = on_port(80);
+        assert!(chosen == on_port(443));
+        assert!((0..3).all(|backend| count(&chosen, backend).abs_diff(1000) < 150));
+    }
+
+    #[test]
+    fn clients_that_belong_to_an_unchecked_backend_wait_and_the_others_get_their_own() {
+        let at = |backend: u64| PoolTarget {
+            address: ([192, 0, 2, backend as u8], 80).into(),
+            ..target(backend, 1)
+        };
+        for balance in [Balance::First, Balance::Source] {
+            for unchecked in [0, 1] {
+                let targets = [0, 1]
+                    .map(|id| PoolTarget {
+                        is_unchecked: id == unchecked,
+                        ..at(id)
+                    })
+                    .into();
+                let pools = table(Pool {
+                    balance,
+                    targets,
+                    ..Pool::default()
+                });
+                for (client, own) in (0..).zip(chosen(balance, vec![at(0), at(1)], 50)) {
+                    let mut selection =
+                        BackendSelection::new(SERVICE, 0, Some(Ipv4Addr::from_bits(client).into()));
+                    let backend =
+                        |next: Option<(PoolTarget, _)>| next.map(|(target, _)| target.backend.0);
+                    assert_eq!(
+                        backend(selection.next(&pools)),
+                        (own != unchecked).then_some(own)
+                    );
+                    selection.skip_unchecked();
+                    assert_eq!(backend(selection.next(&pools)), Some(1 - unchecked));
+                }
+            }
+        }
+    }
+}

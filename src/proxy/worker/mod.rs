@@ -1,0 +1,466 @@
+//! One worker: a thread with an event loop, its listeners and its connections.
+
+mod accept;
+pub(crate) mod inbox;
+mod spin;
+mod timers;
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Mutex, TryLockError, mpsc};
+use std::time::Duration;
+
+use mio::{Events, Poll};
+use socket2::Socket;
+
+use self::inbox::{WorkerInbox, is_closed};
+use self::spin::{LoopStats, Spin};
+use self::timers::Timers;
+use crate::context::WorkerContext;
+use crate::context::admission::Admission;
+use crate::model::clock::now;
+use crate::model::plan::ServiceIndex;
+use crate::model::record::CloseReason;
+use crate::socket::listener::Listener;
+use crate::socket::token::EventSource;
+use crate::tcp::connection::Connection;
+use crate::tcp::listing::Listing;
+use crate::tcp::relay::Outcome;
+use crate::tcp::table::ConnectionTable;
+use crate::udp::table::Sessions;
+use chinthe_core::Time;
+
+pub(crate) struct Worker {
+    poll: Poll,
+    /// The worker only tries to lock it, and only after it was woken.
+    inbox: Arc<Mutex<WorkerInbox>>,
+    /// The places for this worker's waiting clients.
+    admissions: mpsc::Receiver<Admission>,
+    /// Ordered by their numbers.
+    listeners: Vec<Listener>,
+    /// False if no listener is ready. That saves the search through a range of ports.
+    has_ready_listener: bool,
+    next_listener: usize,
+    connections: ConnectionTable,
+    timers: Timers,
+    /// `None` until the first datagram of a UDP service.
+    sessions: Option<Box<Sessions>>,
+    /// Slots of connections that can continue immediately.
+    run_queue: VecDeque<usize>,
+    /// Unfinished lists of the connections. Each one advances when the worker reads its inbox.
+    listings: Vec<Listing>,
+    context: WorkerContext,
+    /// Set while file descriptors or memory are exhausted.
+    accept_paused_until: Option<Time>,
+    /// Set when the worker stops. It then cuts the connections that are still open.
+    stop_at: Option<Time>,
+    spin: Spin,
+}
+
+impl Worker {
+    pub(crate) fn new(
+        poll: Poll,
+        context: WorkerContext,
+        inbox: Arc<Mutex<WorkerInbox>>,
+        admissions: mpsc::Receiver<Admission>,
+        listeners: Vec<(ServiceIndex, Socket)>,
+    ) -> io::Result<Self> {
+        let usual_share = context.limits.max_connections / context.limits.workers.len();
+        let mut worker = Self {
+            poll,
+            inbox,
+            admissions,
+            listeners: Vec::with_capacity(listeners.len()),
+            has_ready_listener: false,
+            next_listener: 0,
+            connections: ConnectionTable::new(usual_share),
+            timers: Timers::new(),
+            sessions: None,
+            run_queue: VecDeque::new(),
+            listings: Vec::new(),
+            context,
+            accept_paused_until: None,
+            stop_at: None,
+            spin: Spin::default(),
+        };
+        for (service, socket) in listeners {
+            worker.add_listener(service, socket)?;
+        }
+        Ok(worker)
+    }
+
+    /// The event loop. Returns after the worker was stopped and all connections are closed.
+    pub(crate) fn run(mut self) {
+        let mut events = Events::with_capacity(EVENTS_PER_LOOP);
+        loop {
+            match self.wait(&mut events) {
+                Ok(()) => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                Err(error) => {
+                    // The loop count then stands still, which the driver notices.
+                    tracing::error!(%error, "a proxy worker failed to wait for events and has stopped");
+                    return;
+                }
+            }
+            self.context.now = now();
+            self.context.shared.loops.add(1);
+            // Without an event the worker has slept for MAX_SLEEP. It then reads the inbox in case
+            // a wake-up was lost.
+            let mut inbox_changed = events.is_empty();
+            for event in &events {
+                match EventSource::of(event.token()) {
+                    EventSource::Inbox => inbox_changed = true,
+                    EventSource::Listener(number) => {
+                        if let Ok(index) = self
+                            .listeners
+                            .binary_search_by_key(&number, |listener| listener.number)
+                        {
+                            self.listeners[index].is_ready = true;
+                            self.has_ready_listener = true;
+                        }
+                    }
+                    EventSource::Session(slot) => {
+                        if let Some(sessions) = &mut self.sessions {
+                            sessions.relay_answers(slot, &self.listeners, &self.context);
+                        }
+                    }
+                    EventSource::Connection { slot, tag } => {
+                        let connection = self.connections.get_mut(slot);
+                        if connection.is_some_and(|connection| connection.record_event(tag, event))
+                        {
+                            self.advance(slot);
+                        }
+                    }
+                }
+            }
+            if inbox_changed {
+                self.read_inbox();
+                self.admit_clients();
+            }
+            // A connection that enters the queue again waits for the next loop, so it can't starve
+            // the others.
+            for _ in 0..self.run_queue.len() {
+                if let Some(slot) = self.run_queue.pop_front() {
+                    self.advance_runnable(slot);
+                }
+            }
+            self.check_timeouts();
+            if let Some(sessions) = &mut self.sessions {
+                sessions.check_timeouts(&mut self.context);
+            }
+            if std::mem::take(&mut self.context.retry_waiting) {
+                self.retry_waiting_clients();
+            }
+            if self.has_ready_listener {
+                self.accept_clients();
+            }
+            self.context.serve_accept_queue();
+            if self.has_stopped() {
+                return;
+            }
+        }
+    }
+
+    /// Waits for events: first in a busy loop if that is likely to be short, then asleep.
+    fn wait(&mut self, events: &mut Events) -> io::Result<()> {
+        let timeout = self.sleep_timeout();
+        if timeout.is_zero() {
+            return self.poll.poll(events, Some(timeout));
+        }
+        let stats = LoopStats {
+            events: events.iter().count(),
+            connections: self.connections.len(),
+            was_spliced: std::mem::take(&mut self.context.buffers.was_spliced),
+        };
+        let spin = self.spin.duration(stats);
+        if !spin.is_zero() {
+            let end = now() + spin.min(timeout);
+            while now() < end {
+                self.poll.poll(events, Some(Duration::ZERO))?;
+                if !events.is_empty() {
+                    self.spin.record_success();
+                    return Ok(());
+                }
+            }
+            self.spin.record_failure();
+        }
+        self.spin.record_sleep();
+        self.poll.poll(events, Some(timeout))
+    }
+
+    /// Time until the worker has something to do without an event.
+    fn sleep_timeout(&self) -> Duration {
+        if !self.run_queue.is_empty() {
+            return Duration::ZERO;
+        }
+        if self.has_ready_listener
+            && self
+                .listeners
+                .iter()
+                .any(|listener| self.can_accept(listener))
+        {
+            return Duration::ZERO;
+        }
+        let now = self.context.now;
+        let mut until = now + MAX_SLEEP;
+        let mut limit_to = |at: Option<Time>| until = at.map_or(until, |at| at.min(until));
+        limit_to(self.timers.next());
+        limit_to(self.accept_paused_until);
+        limit_to(self.stop_at);
+        limit_to(
+            self.sessions
+                .as_ref()
+                .and_then(|sessions| sessions.next_timeout(&self.context)),
+        );
+        until.since(now)
+    }
+
+    fn read_inbox(&mut self) {
+        let mut inbox = match self.inbox.try_lock() {
+            Ok(inbox) => inbox,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            // The thread that holds the lock will wake this worker afterwards.
+            Err(TryLockError::WouldBlock) => return,
+        };
+        self.stop_at = inbox.stop_at;
+        let pools = inbox.pools.take();
+        let plan = inbox.plan.take();
+        let opened = std::mem::take(&mut inbox.opened);
+        let closed = std::mem::take(&mut inbox.closed);
+        let abandoned = std::mem::take(&mut inbox.abandoned);
+        let counts = std::mem::take(&mut inbox.counts);
+        let close_all_listeners = inbox.close_all_listeners || self.stop_at.is_some();
+        let pass_listeners_on = std::mem::take(&mut inbox.pass_listeners_on);
+        let copy_listeners_to = inbox.copy_listeners_to.take();
+        let cut_services = std::mem::take(&mut inbox.cut_services);
+        self.listings.append(&mut inbox.listings);
+        drop(inbox);
+        if !closed.is_empty() {
+            // Before the new pools apply, so that the last clients of a removed service still get a
+            // backend.
+            self.close_listeners(|listener| is_closed(&closed, listener.service, &listener.socket));
+        }
+        if let Some(pools) = pools {
+            let has_other_endpoints = pools.has_other_endpoints(&self.context.pools);
+            self.context.set_pools(pools);
+            if has_other_endpoints || self.context.has_waiting_clients() {
+                self.follow_pools();
+            }
+            // Clients that wait for a verdict have arrived before those in the run_queue.
+            self.retry_waiting_clients();
+            self.context.serve_backend_queues();
+            if let Some(sessions) = &mut self.sessions {
+                sessions.follow_pools(&self.context);
+            }
+        }
+        if let Some(plan) = plan {
+            self.context.set_plan(plan);
+            for (service, socket) in opened {
+                if let Err(error) = self.add_listener(service, socket) {
+                    tracing::error!(%error, "a proxy worker could not register a listener");
+                }
+            }
+            for slot in 0..self.connections.slots() {
+                if let Some(connection) = self.connections.get_mut(slot) {
+                    connection.take_missing_permit(&self.context);
+                }
+                // Shorter timeouts may already have expired.
+                self.apply(slot, Outcome::Wait);
+            }
+        }
+        for (service, addresses) in abandoned {
+            if let Some(sessions) = &mut self.sessions {
+                sessions.end_all(CloseReason::Cut, &self.context, |session| {
+                    service.is_none_or(|service| service == session.service)
+                        && addresses.contains(&session.client.frontend.ip())
+                });
+            }
+            self.cut_connections(|connection| {
+                service.is_none_or(|service| service == connection.service)
+                    && connection.is_to(&addresses)
+            });
+        }
+        for service in cut_services {
+            if let Some(sessions) = &mut self.sessions {
+                sessions.end_all(CloseReason::Cut, &self.context, |session| {
+                    session.service == service
+                });
+            }
+            self.cut_connections(|connection| connection.service == service);
+        }
+        for (addresses, count) in counts {
+            let connections = self
+                .connections
+                .iter()
+                .filter(|connection| connection.is_to(&addresses))
+                .count();
+            let sessions = self
+                .sessions
+                .iter()
+                .flat_map(|sessions| sessions.iter())
+                .filter(|session| {
+                    session.lacks_answer()
+                        && session.is_recent(self.context.now)
+                        && addresses.contains(&session.client.frontend.ip())
+                });
+            // Nothing else sets it.
+            let _ = count.set((connections + sessions.count()) as u64);
+        }
+        self.listings
+            .retain_mut(|listing| listing.advance(&self.connections, &self.context));
+        if let Some(recipient) = copy_listeners_to {
+            // Fails if the recipient has given up.
+            let _ = self
+                .listeners
+                .iter()
+                .try_for_each(|listener| recipient.send(listener.socket.try_clone()));
+        }
+        if pass_listeners_on {
+            self.pass_listeners_on();
+        }
+        if close_all_listeners {
+            self.close_listeners(|_| true);
+        }
+    }
+
+    fn advance(&mut self, slot: usize) {
+        if let Some(connection) = self.connections.get_mut(slot) {
+            let outcome = connection.advance(slot, &mut self.context);
+            self.apply(slot, outcome);
+        }
+    }
+
+    fn advance_runnable(&mut self, slot: usize) {
+        // The slot may have a new connection by now.
+        if let Some(connection) = self.connections.get_mut(slot)
+            && connection.is_runnable
+        {
+            connection.is_runnable = false;
+            self.advance(slot);
+        }
+    }
+
+    fn check_timeouts(&mut self) {
+        while let Some(slot) = self.timers.take_expired(self.context.now) {
+            if let Some(connection) = self.connections.get_mut(slot) {
+                let outcome = connection.check_timeouts(slot, &mut self.context);
+                self.apply(slot, outcome);
+            }
+        }
+    }
+
+    /// Gives the waiting clients the places that are reserved for them.
+    #[cold]
+    fn admit_clients(&mut self) {
+        // Places that arrive during this call wait for the next loop, so they can't starve the
+        // open connections.
+        let admissions: Vec<Admission> = self.admissions.try_iter().collect();
+        for Admission {
+            service,
+            ticket,
+            backend,
+        } in admissions
+        {
+            let Some(place) = backend else {
+                self.accept_queued_client(service, ticket.slot);
+                continue;
+            };
+            match self.connections.get_mut(ticket.slot) {
+                Some(connection) if connection.has_ticket(ticket) => {
+                    let outcome = connection.take_place(place, ticket.slot, &mut self.context);
+                    self.apply(ticket.slot, outcome);
+                }
+                Some(_) | None => {
+                    drop(place);
+                    self.context.serve_backend_queue(service);
+                }
+            }
+        }
+    }
+
+    /// Starts the next attempt of each client that waits for a verdict, in the order of arrival.
+    #[cold]
+    fn retry_waiting_clients(&mut self) {
+        if !std::mem::take(&mut self.context.has_retrying_clients) {
+            return;
+        }
+        let waiting = (0..self.connections.slots()).filter_map(|slot| {
+            let connection = self.connections.get(slot)?;
+            connection
+                .awaits_verdict()
+                .then(|| (connection.accepted_at(), slot))
+        });
+        let mut waiting: Vec<(Time, usize)> = waiting.collect();
+        waiting.sort_unstable();
+        for (_, slot) in waiting {
+            if let Some(connection) = self.connections.get_mut(slot) {
+                let outcome = connection.connect_again(slot, &mut self.context);
+                self.apply(slot, outcome);
+            }
+        }
+    }
+
+    /// Acts on the outcome of a connection's turn and makes sure that its timer expires by its
+    /// deadline.
+    fn apply(&mut self, slot: usize, outcome: Outcome) {
+        let Some(connection) = self.connections.get_mut(slot) else {
+            return;
+        };
+        match outcome {
+            Outcome::Wait | Outcome::Continue => {
+                if let Some(deadline) = connection.deadline(&self.context) {
+                    self.timers.set(slot, deadline);
+                }
+                if outcome == Outcome::Continue && !connection.is_runnable {
+                    connection.is_runnable = true;
+                    self.run_queue.push_back(slot);
+                }
+            }
+            Outcome::Close(end) => {
+                self.timers.remove(slot);
+                if let Some(connection) = self.connections.remove(slot) {
+                    connection.close(end, &self.context);
+                }
+            }
+        }
+    }
+
+    /// Whether the worker is stopping and has no connections. Cuts them when the time is up.
+    fn has_stopped(&mut self) -> bool {
+        let Some(stop_at) = self.stop_at else {
+            return false;
+        };
+        if self.context.now >= stop_at {
+            self.cut_connections(|_| true);
+        }
+        self.connections.len() == 0
+    }
+
+    /// Applies new pools to the open connections.
+    fn follow_pools(&mut self) {
+        for slot in 0..self.connections.slots() {
+            if let Some(connection) = self.connections.get_mut(slot) {
+                let outcome = connection.follow_pools(slot, &mut self.context);
+                self.apply(slot, outcome);
+            }
+        }
+    }
+
+    fn cut_connections(&mut self, is_selected: impl Fn(&Connection) -> bool) {
+        for slot in 0..self.connections.slots() {
+            if self
+                .connections
+                .get_mut(slot)
+                .is_some_and(|connection| is_selected(connection))
+            {
+                self.context.shared.cut.add(1);
+                self.apply(slot, Outcome::Close(CloseReason::Cut));
+            }
+        }
+    }
+}
+
+const EVENTS_PER_LOOP: usize = 1024;
+
+/// A worker wakes up at least this often. Its loop count then shows that it is not stuck.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
