@@ -73,6 +73,10 @@ const TCP_CONNTRACK_CLOSE: u8 = 8;
 /// Makes conntrack accept any TCP sequence number. A replica needs that, because this node has not
 /// seen the packets that another node has forwarded.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
+/// Conntrack has seen data without its acknowledgement, and so gives the entry a short timeout.
+const IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED: u8 = 0x10;
+/// Conntrack compares a reset with the highest acknowledgement that it has recorded.
+const IP_CT_TCP_FLAG_MAXACK_SET: u8 = 0x20;
 
 /// The multicast groups for new, changed and destroyed entries, as a bit mask.
 const EVENT_GROUPS: u32 = 0b111;
@@ -273,6 +277,11 @@ pub(super) struct ConntrackEntry {
     /// One side has sent a FIN, and the other side has acknowledged it (`CLOSE_WAIT`). Only entries
     /// from a dump have this flag, not those from events.
     pub(super) is_half_closed: bool,
+    /// The entry is `ESTABLISHED` and accepts any sequence number, as after a move. Only entries
+    /// from a dump have this flag.
+    pub(super) is_liberal: bool,
+    /// The rules have seen a FIN or a reset in the client's name.
+    pub(super) has_client_ended: bool,
     /// The time until the entry expires without a packet.
     pub(super) time_left: Option<Duration>,
 }
@@ -303,7 +312,8 @@ impl ConntrackEntry {
         let (destination, source) = read_tuple(entry, CTA_TUPLE_REPLY)?;
         let status = number(entry, CTA_STATUS).unwrap_or(0);
         let mark = number(entry, CTA_MARK).unwrap_or(0);
-        let tcp_state = tcp_state(entry);
+        let tcp_state = tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE);
+        let tcp_flags = tcp_attribute(entry, CTA_PROTOINFO_TCP_FLAGS_ORIGINAL).unwrap_or(0);
         // The rules mark a connection as ended after both FINs or the backend's reset. A client's
         // reset may be forged, so it counts only if conntrack has accepted it, which the state
         // `CLOSE` shows.
@@ -323,6 +333,9 @@ impl ConntrackEntry {
             state,
             is_replied: status & IPS_SEEN_REPLY != 0,
             is_half_closed: tcp_state == Some(TCP_CONNTRACK_CLOSE_WAIT),
+            is_liberal: tcp_state == Some(TCP_CONNTRACK_ESTABLISHED)
+                && tcp_flags & IP_CT_TCP_FLAG_BE_LIBERAL != 0,
+            has_client_ended: mark & CLIENT_ENDED != 0,
             time_left: number(entry, CTA_TIMEOUT)
                 .map(|seconds| Duration::from_secs(seconds.into())),
         })
@@ -349,12 +362,10 @@ impl ConntrackEntry {
     }
 }
 
-fn tcp_state(entry: &[u8]) -> Option<u8> {
+/// The first byte of one of the entry's TCP attributes.
+fn tcp_attribute(entry: &[u8], kind: u16) -> Option<u8> {
     let tcp = attributes(attributes(entry, CTA_PROTOINFO).next()?, CTA_PROTOINFO_TCP).next()?;
-    attributes(tcp, CTA_PROTOINFO_TCP_STATE)
-        .next()?
-        .first()
-        .copied()
+    attributes(tcp, kind).next()?.first().copied()
 }
 
 /// The source and the destination of one direction of an entry. `None` if it is not TCP, or is in
@@ -384,7 +395,7 @@ fn read_tuple(entry: &[u8], kind: u16) -> Option<(SocketAddr, SocketAddr)> {
 fn remove_if_closed(body: &[u8]) -> Option<Vec<u8>> {
     let (header, entry) = body.split_first_chunk()?;
     if !matches!(
-        tcp_state(entry)?,
+        tcp_attribute(entry, CTA_PROTOINFO_TCP_STATE)?,
         TCP_CONNTRACK_TIME_WAIT | TCP_CONNTRACK_CLOSE
     ) {
         return None;
@@ -486,8 +497,10 @@ fn nat_range(to: SocketAddr) -> Attributes {
 /// Wraps the `tcp` attributes in `CTA_PROTOINFO`, with the flags that make conntrack accept any
 /// sequence number in both directions.
 fn liberal(tcp: Attributes) -> Attributes {
+    // Packets outside the recorded window don't update these two flags, so clear them.
+    let stale = IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED | IP_CT_TCP_FLAG_MAXACK_SET;
     // The attribute has two bytes: the flags, and the mask of the flags to change.
-    let flags = [IP_CT_TCP_FLAG_BE_LIBERAL; 2];
+    let flags = [IP_CT_TCP_FLAG_BE_LIBERAL, IP_CT_TCP_FLAG_BE_LIBERAL | stale];
     let tcp = tcp
         .bytes(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, &flags)
         .bytes(CTA_PROTOINFO_TCP_FLAGS_REPLY, &flags);
@@ -508,6 +521,8 @@ impl ConntrackEntry {
             state: EntryState::Open,
             is_replied: true,
             is_half_closed: false,
+            is_liberal: false,
+            has_client_ended: false,
             time_left: Some(LIFETIME),
         }
     }

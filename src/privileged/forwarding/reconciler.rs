@@ -188,6 +188,7 @@ impl Reconciler {
             match self.desired.repair(entry) {
                 Some(Repair::Remove) => self.replica.end(entry.key),
                 Some(Repair::Renew) => self.replica.renew(entry.key),
+                None if entry.is_liberal => self.replica.correct_timeout(entry, began),
                 None => {}
             }
         }
@@ -351,6 +352,33 @@ mod tests {
         compare(&mut reconciler, open, now);
         reconciler.take_changes(usize::MAX);
         (reconciler, now)
+    }
+
+    #[test]
+    fn a_moved_connection_gets_the_long_timeout_until_it_is_reset_or_has_been_idle_that_long() {
+        let key = connection(1).key();
+        let renewal = Some(KernelChange::AcceptAnySequence(key));
+        let expiry = Some(KernelChange::Expire(key));
+        let (mut reconciler, start) = started(true, &[connection(1)]);
+        for (name, at, left, is_liberal, has_client_ended, expected) in [
+            ("not moved", 0, 299, false, false, None),
+            ("moved", 5, 299, true, false, renewal),
+            ("renewed", 10, 431_995, true, false, None),
+            ("idle for days", 431_905, 100, true, false, None),
+            ("used again", 431_910, 299, true, false, renewal),
+            ("reset", 431_915, 9, true, true, None),
+            ("renewed too late", 431_920, 431_995, true, true, expiry),
+        ] {
+            let dump = [ConntrackEntry {
+                is_liberal,
+                has_client_ended,
+                time_left: Some(left * SECOND),
+                ..ConntrackEntry::of(connection(1))
+            }];
+            reconciler.begin_comparison(&dump, own_addresses(), start + at * SECOND);
+            let changes = reconciler.take_changes(usize::MAX);
+            assert_eq!(changes, expected.as_slice(), "{name}");
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::conntrack::{Entry, EntryState};
+use super::conntrack::{ConntrackEntry, Entry, EntryState};
 use super::protocol::{Connection, ConnectionChange, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use chinthe_core::Transfers;
@@ -37,6 +37,11 @@ const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// it reads the last conntrack events late and the ring passes it some more packets. It also tells
 /// peers that reconnect in this time that it has held the VIP.
 const RELEASE_TIME: Duration = Duration::from_secs(5);
+
+/// The kernel's default timeout after unacknowledged data, retransmissions or a zero window.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How much two dumps may differ about the time at which an idle entry expires.
+const EXPIRY_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// A change of one conntrack entry in this node's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,6 +136,8 @@ struct Known {
     /// The forwarder has restarted the entry's timeout, as the connection's holder or former
     /// holder.
     is_renewed: bool,
+    /// The end of the last long timeout that a dump has shown for a moved connection.
+    expires_at: Option<Instant>,
 }
 
 impl Known {
@@ -140,6 +147,7 @@ impl Known {
             began,
             is_young: false,
             is_renewed: false,
+            expires_at: None,
         }
     }
 
@@ -606,7 +614,7 @@ impl Replica {
         // Don't expire or remove an entry whose client has meanwhile reused its port for a new
         // connection.
         changes.retain(|change| match change {
-            KernelChange::Expire(key) => !self.open.contains_key(key),
+            KernelChange::Expire(key) => self.open.get(key).is_none_or(|known| known.is_renewed),
             KernelChange::Remove(key) => !self.open.get(key).is_some_and(|known| known.is_young),
             _ => true,
         });
@@ -720,6 +728,29 @@ impl Replica {
         if let Some(known) = self.open.get_mut(&key) {
             known.is_renewed |= is_held;
             self.kernel_changes.push(KernelChange::Renew(key));
+        }
+    }
+
+    /// On the holder, corrects the timeout of a moved connection's entry from a dump.
+    ///
+    /// Such an entry lets packets outside its window pass, but doesn't record them. If the last
+    /// recorded packet has caused the [`SHORT_TIMEOUT`], each later one does so, too.
+    pub(super) fn correct_timeout(&mut self, entry: &ConntrackEntry, now: Instant) {
+        let is_held = self.holds(entry.key);
+        let known = self.open.get_mut(&entry.key).filter(|_| is_held);
+        let Some((known, time_left)) = known.zip(entry.time_left) else {
+            return;
+        };
+        let long_time_left = known.expires_at.map(|at| at.duration_since(now));
+        let is_long_timeout_ending =
+            long_time_left.is_some_and(|left| left.abs_diff(time_left) < EXPIRY_TOLERANCE);
+        match (time_left > SHORT_TIMEOUT, entry.has_client_ended) {
+            (true, false) => known.expires_at = Some(now + time_left),
+            (false, false) if !is_long_timeout_ending => self.moved.push_back(entry.key),
+            // A client's reset outside the window only shortens the timeout, and causes no event.
+            // A renewal just after that reset would keep the source port for days.
+            (true, true) => self.kernel_changes.push(KernelChange::Expire(entry.key)),
+            (false, _) => {}
         }
     }
 
