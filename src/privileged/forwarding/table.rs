@@ -17,8 +17,8 @@
 //!   client <───────────────────── track <─────────────────────── backend
 //! ```
 //!
-//! Each packet passes `track`, so that chain has only four rules. They lead to `unmatched`,
-//! `too_early` and `ending`.
+//! Each packet passes `track`, so that chain has only five rules. They lead to `unmatched`,
+//! `too_early`, `reopened` and `ending`.
 //!
 //! The backend replies to the VIP, so its reply reaches the node that holds the VIP at that time.
 //!
@@ -174,6 +174,10 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     batch.add_chain(
         "port_in_use",
         "an empty ACK passes without its numbers: the client then tries again",
+    );
+    batch.add_chain(
+        "reopened",
+        "a backend accepts a new connection on the conntrack entry of an earlier one",
     );
     batch.add_chain("ending", "packets with FIN or RST");
     batch.add_chain(
@@ -345,6 +349,9 @@ fn add_tracking_rules(batch: &mut Batch) {
     // A client's data on an entry whose handshake is not complete counts as unmatched. That happens
     // when a forged SYN has replaced the connection's real entry.
     let misplaced = flags(from(&FROM_CLIENT, early(Rule::new()))).has_none(&[SYN | RST]);
+    let reopened = from(&FROM_BACKEND, with(SYN))
+        .load_ct(Ct::Status, 0)
+        .has_any(&IPS_ASSURED.to_ne_bytes());
     let ending = with(FIN | RST).jump("ending");
     batch.add_rule("track_from_here", &ending);
     batch.add_rules(
@@ -353,6 +360,7 @@ fn add_tracking_rules(batch: &mut Batch) {
             unknown(Rule::new()).jump("unmatched"),
             misplaced.jump("unmatched"),
             too_early.jump("too_early"),
+            reopened.jump("reopened"),
             ending,
         ],
     );
@@ -433,6 +441,13 @@ fn add_service_rules(batch: &mut Batch, version: Version) {
         with_dnat(version, packet()).jump("own_ending"),
     ];
     batch.add_rules("ending", &ending);
+    // After a backend's reset, conntrack uses the same entry for the client's next connection from
+    // that port. With the old mark, events and dumps would leave the new connection out.
+    let reopened = with_dnat(version, packet())
+        .unmark(ENDED)
+        .limit_events(IPCT_DESTROY | IPCT_PROTOINFO)
+        .because("ct event: DESTROY and PROTOINFO, because the entry is ASSURED already");
+    batch.add_rule("reopened", &reopened);
     // Drop all other packets of a backend before the handshake is complete. That includes the reset
     // of a backend that refuses the connection, so the client repeats its SYN and gets another
     // backend.

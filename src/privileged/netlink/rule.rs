@@ -469,6 +469,13 @@ impl Rule {
         self.load_ct(Ct::Mark, 0).set_bits(bits).set_ct(Ct::Mark)
     }
 
+    /// Clears bits of the connection's mark.
+    pub(crate) fn unmark(self, bits: u32) -> Self {
+        self.load_ct(Ct::Mark, 0)
+            .change_bits(&(!bits).to_ne_bytes(), &[0; 4])
+            .set_ct(Ct::Mark)
+    }
+
     fn set_bits(self, bits: u32) -> Self {
         self.change_bits(&(!bits).to_ne_bytes(), &bits.to_ne_bytes())
     }
