@@ -40,6 +40,10 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         if problem.kind == ProblemKind::ForwardingBlocked && !problem.nodes.contains(&status.node) {
             finding.level = Level::Warning;
         }
+        // The daemon also reports a forward chain that limits the sources on purpose.
+        if problem.kind == ProblemKind::ForwardingUncertain {
+            finding.level = Level::Note;
+        }
         findings.push(finding);
     }
     findings

@@ -277,7 +277,7 @@ fn parse_ports(word: &str) -> Vec<Ports> {
 }
 
 /// The output of a command that exists and succeeds.
-fn run(program: &str, arguments: &[&str]) -> Option<String> {
+pub(super) fn run(program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program)
         .args(arguments)
         .env("LC_ALL", "C")

@@ -1,14 +1,26 @@
 //! Whether the kernel and the firewall forward connections, for services with `forward = "kernel"`.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
 
+use super::firewall::run;
+use super::ruleset::{Position, Ruleset};
+use super::sources::{self, Limit, iptables_for};
 use super::{Case, Finding, backends, commands_hint};
 use chinthe_config::{Failure, Service};
 use chinthe_privileged::forwarding::{
     Admission, ForwardFirewall, Manager, Obstruction, missing_for,
 };
 use chinthe_report::status::Problem;
+
+/// The rule that admits both directions of all connections with DNAT.
+const NFTABLES_RULE: &str = "ct status dnat accept";
+const IPTABLES_RULE: &str = "-m conntrack --ctstate DNAT -j ACCEPT";
+/// The files that Debian and Red Hat load at a boot.
+const NFTABLES_FILES: [&str; 2] = ["/etc/nftables.conf", "/etc/sysconfig/nftables.conf"];
+const SAVE_BY_HAND: &str = "# Add the same rule to your firewall's file, for the next boot.";
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let forwarded: Vec<_> = case.config.forwarded_services().collect();
@@ -25,7 +37,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     findings
 }
 
-/// Whether the firewall's forward chains admit the clients of these services.
+/// Whether the firewall's forward chains admit the clients of these services, and no others.
 pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding> {
     if services.is_empty() {
         return Vec::new();
@@ -39,35 +51,50 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
             )];
         }
     };
+    let ruleset = Ruleset::read();
     let mut findings = Vec::new();
+    let mut is_obstructed = false;
     for service in services {
         // The check of the backends reports the names that don't resolve.
-        let addresses = service
+        let addresses: Vec<_> = service
             .backends
             .iter()
             .flat_map(backends::addresses)
-            .flatten();
+            .flatten()
+            .collect();
+        let paths = sources::paths(case, &ruleset, service, &addresses);
+        findings.extend(sources::check(&ruleset, &service.name, &paths));
         for obstruction in
             firewall.obstructions(&case.config, &case.identity.name, service, addresses)
         {
+            is_obstructed = true;
             let service = service.name.clone();
             let chain = obstruction.chain.name.clone();
+            let mut affected = paths
+                .iter()
+                .filter(|path| obstruction.backends.contains(&path.backend));
             let problem = match obstruction.admission {
                 Admission::Dropped => Problem::ForwardingBlocked { service, chain },
-                Admission::Uncertain | Admission::Admitted => {
-                    Problem::ForwardingUncertain { service, chain }
+                // A rule that admits all clients would undo the operator's limit.
+                _ if affected.all(sources::Path::is_limited_on_purpose) => {
+                    findings.push(Finding::note(
+                        format!("`{chain}` admits the forwarded clients of `{service}` only from some sources"),
+                        "the other nodes and the backends' replies have to pass, too",
+                    ));
+                    continue;
                 }
+                _ => Problem::ForwardingUncertain { service, chain },
             };
             findings.push(Finding {
                 hint: commands_hint(
-                    "to admit them, also after a reboot",
-                    &commands(&obstruction),
+                    "to admit them from all sources",
+                    &commands(&ruleset, &obstruction),
                 ),
                 ..case.finding(&problem)
             });
         }
     }
-    if findings.is_empty() {
+    if !is_obstructed {
         findings.push(Finding::ok(
             "no chain of the firewall drops the forwarded clients by default",
         ));
@@ -75,61 +102,125 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
     findings
 }
 
-/// The commands for rules that admit the clients.
-fn commands(obstruction: &Obstruction<'_>) -> Vec<String> {
+/// The commands for permanent rules that admit the clients, and a comment on how to limit them.
+fn commands(ruleset: &Ruleset, obstruction: &Obstruction<'_>) -> Vec<String> {
+    let Some(&example) = obstruction.backends.first() else {
+        return Vec::new();
+    };
     let chain = &obstruction.chain.name;
     let backends = BTreeSet::from_iter(&obstruction.backends);
-    let iptables = if chain.starts_with("ip6 ") {
-        "ip6tables"
-    } else {
-        "iptables"
+    let final_rule = sources::final_rule(ruleset, chain);
+    let is_of_iptables = ruleset
+        .chains
+        .get(chain)
+        .is_some_and(|chain| chain.is_of_iptables);
+    let mut commands = match obstruction.chain.manager {
+        Manager::Ufw => ufw_commands(&backends),
+        Manager::Firewalld => firewalld_commands(&backends),
+        Manager::Docker if final_rule.is_none() => docker_commands(iptables_for(example)),
+        _ if is_of_iptables => iptables_commands(iptables_for(example), final_rule),
+        _ => nftables_commands(chain, final_rule),
     };
-    let translated = "FORWARD -m conntrack --ctstate DNAT -j ACCEPT";
-    match obstruction.chain.manager {
-        Manager::Ufw => {
-            let allow = |backend: &SocketAddr| {
-                format!(
-                    "sudo ufw route allow to {} port {} proto tcp",
-                    backend.ip(),
-                    backend.port()
-                )
-            };
-            backends.into_iter().map(allow).collect()
+    commands.push("# To limit the sources, for each backend:".into());
+    commands.extend(sources::example(ruleset, chain, example, Limit::Allowlist));
+    commands
+}
+
+fn ufw_commands(backends: &BTreeSet<&SocketAddr>) -> Vec<String> {
+    let status = run("ufw", &["status", "numbered"]).unwrap_or_default();
+    let allow = |backend: &&SocketAddr| {
+        let all = if backend.is_ipv4() {
+            "Anywhere"
+        } else {
+            "Anywhere(v6)"
+        };
+        let final_rules = ["DENY", "REJECT"].map(|action| format!("{all}{action}FWD{all}"));
+        let position = status.lines().find_map(|line| {
+            let (_, rule) = line.split('#').next()?.split_once(']')?;
+            // The command looks the number up itself, because each new rule changes it.
+            let words: Vec<_> = rule.split_whitespace().collect();
+            let pattern = words.join(" *");
+            let number = format!("sudo ufw status numbered | grep -m1 '] {pattern} *\\(#\\|$\\)' | tr -d '[ ' | cut -d] -f1");
+            final_rules.contains(&words.concat()).then(|| format!("insert $({number}) "))
+        });
+        let position = position.unwrap_or_default();
+        format!(
+            "sudo ufw route {position}allow to {} port {} proto tcp",
+            backend.ip(),
+            backend.port()
+        )
+    };
+    backends.iter().map(allow).collect()
+}
+
+fn firewalld_commands(backends: &BTreeSet<&SocketAddr>) -> Vec<String> {
+    let policy = "sudo firewall-cmd --permanent --policy=chinthe";
+    let mut commands = vec![
+        "sudo firewall-cmd --permanent --new-policy=chinthe || true".to_owned(),
+        format!("{policy} --add-ingress-zone=ANY --add-egress-zone=ANY"),
+    ];
+    commands.extend(backends.iter().map(|backend| {
+        let family = if backend.is_ipv4() { "ipv4" } else { "ipv6" };
+        let (address, port) = (backend.ip(), backend.port());
+        format!("{policy} --add-rich-rule='rule family={family} destination address={address} port port={port} protocol=tcp accept'")
+    }));
+    commands.push("sudo firewall-cmd --reload".into());
+    commands
+}
+
+/// The rule comes after Docker's own ones, so it opens no published port that these close.
+fn docker_commands(iptables: &str) -> Vec<String> {
+    let append = format!("{iptables} -A FORWARD {IPTABLES_RULE}");
+    vec![
+        format!("sudo {append}"),
+        "sudo mkdir -p /etc/systemd/system/docker.service.d".into(),
+        format!(
+            "printf '[Service]\\nExecStartPost={append}\\n' | sudo tee /etc/systemd/system/docker.service.d/chinthe-{iptables}.conf"
+        ),
+    ]
+}
+
+fn iptables_commands(iptables: &str, final_rule: Option<&Position>) -> Vec<String> {
+    let position = match final_rule {
+        Some(Position { chain, number, .. }) => {
+            let name = chain.rsplit(' ').next().unwrap_or_default();
+            format!("-I {name} {number}")
         }
-        Manager::Firewalld => {
-            let policy = "sudo firewall-cmd --permanent --policy=chinthe";
-            let mut commands = vec![
-                "sudo firewall-cmd --permanent --new-policy=chinthe || true".to_owned(),
-                format!("{policy} --add-ingress-zone=ANY --add-egress-zone=ANY"),
-            ];
-            commands.extend(backends.into_iter().map(|backend| {
-                let family = if backend.is_ipv4() { "ipv4" } else { "ipv6" };
-                let (address, port) = (backend.ip(), backend.port());
-                format!("{policy} --add-rich-rule='rule family={family} destination address={address} port port={port} protocol=tcp accept'")
-            }));
-            commands.push("sudo firewall-cmd --reload".into());
-            commands
+        None => "-A FORWARD".into(),
+    };
+    let save = if Path::new("/usr/sbin/netfilter-persistent").exists() {
+        "sudo netfilter-persistent save".into()
+    } else if Path::new("/etc/sysconfig").join(iptables).exists() {
+        format!("sudo service {iptables} save")
+    } else {
+        SAVE_BY_HAND.into()
+    };
+    vec![format!("sudo {iptables} {position} {IPTABLES_RULE}"), save]
+}
+
+fn nftables_commands(chain: &str, final_rule: Option<&Position>) -> Vec<String> {
+    let command = match final_rule {
+        Some(Position { chain, number, .. }) => {
+            format!("insert rule {chain} index {} {NFTABLES_RULE}", number - 1)
         }
-        // The rule comes after Docker's own ones, so it opens no published port that these close.
-        Manager::Docker => vec![
-            format!("sudo {iptables} -A {translated}"),
-            "sudo mkdir -p /etc/systemd/system/docker.service.d".into(),
-            format!(
-                "printf '[Service]\\nExecStartPost={iptables} -A {translated}\\n' | sudo tee /etc/systemd/system/docker.service.d/chinthe-{iptables}.conf"
-            ),
-        ],
-        Manager::Iptables => vec![
-            format!("sudo {iptables} -I {translated}"),
-            "sudo netfilter-persistent save    # on Red Hat: sudo service iptables save".into(),
-        ],
-        Manager::Nftables => {
-            let rule = format!("insert rule {chain} ct status dnat accept");
-            vec![
-                format!("sudo nft {rule}"),
-                format!(
-                    "echo '{rule}' | sudo tee -a /etc/nftables.conf    # on Red Hat: /etc/sysconfig/nftables.conf"
-                ),
-            ]
+        None => format!("add rule {chain} {NFTABLES_RULE}"),
+    };
+    // A command for a chain that the file lacks would keep the whole firewall from loading.
+    let save_in = |file: &str| {
+        let saved = Ruleset::of_nftables(&fs::read_to_string(file).ok()?);
+        saved.chains.get(chain)?;
+        match (final_rule, sources::final_rule(&saved, chain)) {
+            (None, None) => Some(format!("echo '{command}' | sudo tee -a {file}")),
+            // A new line would change the line numbers in the commands for other chains.
+            (Some(_), Some(Position { line, .. })) => Some(format!(
+                "sudo sed -i '{line}s/[a-z]/{NFTABLES_RULE}; &/' {file}"
+            )),
+            _ => None,
         }
-    }
+    };
+    let save = NFTABLES_FILES.into_iter().find_map(save_in);
+    vec![
+        format!("sudo nft {command}"),
+        save.unwrap_or_else(|| SAVE_BY_HAND.into()),
+    ]
 }

@@ -14,7 +14,7 @@
 //! | `vrrp` | VRRP routers such as keepalived that use the same addresses |
 //! | `backends` | whether the backends accept connections |
 //! | `kernel` | the kernel's features, the fence, sysctls, limits, permissions and the clock |
-//! | `forwarding` | whether the kernel and the firewall forward connections |
+//! | `forwarding` | whether the kernel and the firewall forward connections, and for which `sources`, by its `ruleset` |
 //! | `daemon` | what a running daemon reports |
 //!
 //! Each module has a function that takes the [`Case`] and returns its findings. All of them run at
@@ -32,6 +32,8 @@ mod kernel;
 mod names;
 mod peers;
 mod ports;
+mod ruleset;
+mod sources;
 mod unit;
 mod vips;
 mod vrrp;
@@ -59,6 +61,8 @@ pub(crate) enum Level {
     Ok,
     /// This user may not find out.
     Skipped,
+    /// `doctor` can't tell whether something is as intended.
+    Note,
     /// The node works, but something is worth a look.
     Warning,
     /// The node can't start, or clients are not served.
@@ -89,6 +93,13 @@ impl Finding {
             level: Level::Skipped,
             message: message.to_string(),
             hint: hint.to_string(),
+        }
+    }
+
+    fn note(message: impl Display, hint: impl Display) -> Self {
+        Self {
+            level: Level::Note,
+            ..Self::warning(message, hint)
         }
     }
 
@@ -248,8 +259,8 @@ pub(crate) fn examine(
     Ok(in_parallel(checks, |check| check(&case)).concat())
 }
 
-/// The errors and warnings about this host's firewall, for the ports and the forwarded backends that
-/// `config` has and the status from `before` a reload has not.
+/// The errors, warnings and notes about this host's firewall, for the ports and the forwarded
+/// backends that `config` has and the status from `before` a reload has not.
 pub(crate) fn examine_additions(
     file: &Path,
     config: Config,
@@ -272,14 +283,18 @@ pub(crate) fn examine_additions(
             .backends
             .iter()
             .any(|backend| !addresses.contains(&backend.address.to_string()));
-        service.forward == config::Forward::Kernel && has_new_backend
+        let has_new_port = service.listen.iter().any(|address| {
+            let mut listen = known.iter().flat_map(|known| &known.listen);
+            !listen.any(|known| known.ports.contains(&address.port()))
+        });
+        service.forward == config::Forward::Kernel && (has_new_backend || has_new_port)
     };
     let forwarded: Vec<_> = case.config.services.iter().filter(is_added).collect();
     let mut findings = forwarding::check_firewall(&case, &forwarded);
     if !ports.is_empty() {
         findings.extend(firewall::check_ports(&case, &ports));
     }
-    findings.retain(|finding| finding.level >= Level::Warning);
+    findings.retain(|finding| finding.level >= Level::Note);
     Ok(findings)
 }
 

@@ -261,7 +261,7 @@ impl ForwardFirewall {
                     judge(
                         &self.chains,
                         input.as_deref(),
-                        exit(&self.interfaces, backend.ip()),
+                        exit_towards(&self.interfaces, backend.ip()),
                         backend,
                     )
                 };
@@ -331,7 +331,7 @@ fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option
 }
 
 /// The interface toward `destination`: the one that has the source address of its route.
-fn exit(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
+pub fn exit_towards(interfaces: &[Interface], destination: IpAddr) -> Option<&str> {
     // The route lookup sends nothing, so any port will do.
     let source = ThisHost.source_towards(SocketAddr::new(destination, 9))?;
     let has_source =

@@ -47,7 +47,9 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
-pub use self::firewall::{Admission, DroppingChain, ForwardFirewall, Manager, Obstruction};
+pub use self::firewall::{
+    Admission, DroppingChain, ForwardFirewall, Manager, Obstruction, exit_towards,
+};
 pub use self::settings::{conntrack_setting, missing_for};
 
 pub use self::protocol::{

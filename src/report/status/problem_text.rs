@@ -180,7 +180,7 @@ impl Problem {
                 format!(
                     "the firewall of `{node}` may drop the forwarded clients of `{service}`: that depends on the rules of `{chain}`"
                 ),
-                "`sudo chinthe doctor` on that node prints the commands for a rule that admits all of them",
+                "unless you have limited the sources on purpose, run `sudo chinthe doctor` on that node",
             ),
             Self::PathAvoided { vip } => of_node(
                 vip,

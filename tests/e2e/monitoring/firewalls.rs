@@ -1,6 +1,8 @@
 //! What `status`, `doctor` and `reload` know about a firewall before clients fail.
 
 use std::fs;
+use std::io::ErrorKind;
+use std::net::TcpStream;
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
@@ -8,10 +10,11 @@ use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor),
+    test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist),
     test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem).rewrites_packets(),
     test_fn!(a_reload_names_a_closed_new_port_and_the_status_names_only_its_service),
 ];
@@ -31,6 +34,14 @@ fn forwarded() -> String {
         "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\nforward = 'kernel'\n\
         backend = [{{ name = 'web1', address = '192.168.56.11:80' }}, {{ name = 'web2', address = '192.168.56.12:80' }}]\n"
     )
+}
+
+/// The file of [`forwarded`] for one node. `doctor` would wait for the answer of another one.
+fn alone() -> String {
+    forwarded()
+        .replace(", \"192.168.56.22\"", "")
+        .replace("ha2 = \"192.168.56.22\"\n", "")
+        .replace(", ha2 = 100", "")
 }
 
 fn shell(node: &Node, script: &str) -> Outcome {
@@ -73,14 +84,9 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
     if !is_installed("iptables", "iptables") {
         return Ok(());
     }
-    // `doctor` would wait for the answer of another node.
-    let alone = forwarded()
-        .replace(", \"192.168.56.22\"", "")
-        .replace("ha2 = \"192.168.56.22\"\n", "")
-        .replace(", ha2 = 100", "");
     let lab = scene::default_cluster(sandbox)
         .nodes(1)
-        .config(ConfigSource::Text(alone))
+        .config(ConfigSource::Text(alone()))
         .without_daemons()
         .start()?;
     let ha1 = lab.node("ha1")?;
@@ -132,6 +138,56 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
             shell(ha1, &command)?;
             assert_eq!(finding(ha1)?.0, "ok", "{rules}\n{command}");
         }
+    }
+    Ok(())
+}
+
+fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist(
+    sandbox: Sandbox,
+) -> Outcome {
+    if !is_installed("iptables", "iptables") {
+        return Ok(());
+    }
+    let proxied = alone().replace("'kernel'", "'proxy'");
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .config(ConfigSource::Text(proxied))
+        .start()?;
+    let ha1 = lab.node("ha1")?;
+    lab.wait_for("the start", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
+    let stranger = lab.machine("web2")?.address();
+    shell(
+        ha1,
+        &format!("nft insert rule inet firewall input ip saddr {stranger} tcp dport 80 drop"),
+    )?;
+    fs::write(ha1.config(), alone())?;
+    let printed = ha1
+        .command()
+        .args(["reload", "--config"])
+        .arg(ha1.config())
+        .succeed()?;
+    let warning = format!("warning  the firewall's chain `inet firewall input` keeps {stranger}");
+    assert!(printed.contains(&warning), "{printed}");
+
+    let client = lab.machine("client")?.namespace();
+    let other = lab.machine("web2")?.namespace();
+    let connect = || TcpStream::connect_timeout(&(VIP, 80).into(), WAIT_TIMEOUT / 10);
+    let block = format!("ip saddr {stranger} tcp dport 80 reject with tcp reset");
+    let iptables = format!(
+        "iptables -A FORWARD -s {stranger} -p tcp --dport 80 -j REJECT --reject-with tcp-reset"
+    );
+    for rules in [
+        chain("drop", &block),
+        chain("accept", &format!("{block}; counter; drop")),
+        format!("{iptables}; iptables -P FORWARD DROP"),
+        format!("{iptables}; iptables -A FORWARD -j DROP"),
+    ] {
+        shell(ha1, &format!("nft flush ruleset; {rules}"))?;
+        let (_, command) = finding(ha1)?;
+        shell(ha1, &command)?;
+        lab.wait_for(&command, WAIT_TIMEOUT, || client.within(connect).is_ok())?;
+        let refusal = other.within(connect).err().map(|error| error.kind());
+        assert_eq!(refusal, Some(ErrorKind::ConnectionRefused), "{command}");
     }
     Ok(())
 }

@@ -1,0 +1,496 @@
+//! Whether `forward = "kernel"` admits sources that the firewall's input chains keep out.
+//!
+//! DNAT takes a client's packets past the hook `input`. So this module lists the sources that the
+//! rules for a service's port name in `input` and in `forward`, and compares the lists. A difference
+//! is a warning. If it depends on a rule that is not understood, it is a note.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+
+use super::ruleset::{Condition, Field, Position, Rule, Ruleset, Verdict};
+use super::{Case, Finding, Level};
+use chinthe_config::{Announce, Service};
+use chinthe_core::paths::addresses_at;
+use chinthe_privileged::forwarding::exit_towards;
+
+/// The kernel's limit for nested jumps.
+const MAX_DEPTH: usize = 16;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Answer {
+    #[default]
+    No,
+    Maybe,
+    Yes,
+}
+
+/// The first packet of a client. `None` stands for an unknown value.
+#[derive(Clone, Copy, Default)]
+struct Packet<'a> {
+    interface: Option<&'a str>,
+    /// The interface toward the backend.
+    exit: Option<&'a str>,
+    frontend: Option<SocketAddr>,
+    destination: Option<SocketAddr>,
+    /// The packet is for the proxy, and so has no DNAT.
+    is_local: bool,
+}
+
+impl Packet<'_> {
+    /// Whether a field has this value; `None` if that is unknown.
+    fn has(&self, field: Field, value: &str) -> Option<bool> {
+        let has_port = |address: SocketAddr| {
+            let (first, last) = value.split_once(['-', ':']).unwrap_or((value, value));
+            let ports = first.parse::<u16>().ok()?..=last.parse().ok()?;
+            Some(ports.contains(&address.port()))
+        };
+        let has_name = |interface: &str| match value.strip_suffix(['*', '+']) {
+            Some(prefix) => interface.starts_with(prefix),
+            None => interface == value,
+        };
+        Some(match field {
+            Field::Source => network(value)?.prefix_len() == 0,
+            Field::Destination => network(value)?.contains(&self.destination?.ip()),
+            Field::OriginalDestination => network(value)?.contains(&self.frontend?.ip()),
+            Field::Port => has_port(self.destination?)?,
+            Field::OriginalPort => has_port(self.frontend?)?,
+            Field::Interface => value != "lo" && has_name(self.interface?),
+            Field::Exit => has_name(self.exit?),
+            Field::Property => match value.to_lowercase().as_str() {
+                "tcp" | "6" | "new" | "original" | "host" | "unicast" => true,
+                "ipv4" => self.frontend?.is_ipv4(),
+                "ipv6" => self.frontend?.is_ipv6(),
+                "local" => self.is_local,
+                "dnat" => !self.is_local,
+                "&" => return None,
+                _ => false,
+            },
+        })
+    }
+
+    fn meets(&self, condition: &Condition) -> Answer {
+        let results = condition
+            .values
+            .iter()
+            .map(|value| self.has(condition.field, value));
+        let results: BTreeSet<_> = results.collect();
+        let has_value = results.contains(&Some(true));
+        if !has_value && results.contains(&None) {
+            Answer::Maybe
+        } else if has_value == condition.is_negated {
+            Answer::No
+        } else {
+            Answer::Yes
+        }
+    }
+
+    /// Whether a rule applies if the source fits, and its condition for the source. Another
+    /// interface counts as a source in a rule for this port.
+    fn meets_rule<'a>(&self, rule: &'a Rule) -> (Answer, Option<&'a Condition>) {
+        let mut applies = if rule.has_unknown_words {
+            Answer::Maybe
+        } else {
+            Answer::Yes
+        };
+        let mut source = None;
+        for condition in &rule.conditions {
+            let is_remote = || !condition.values.iter().all(|value| is_loopback(value));
+            match (condition.field, self.meets(condition), condition.is_negated) {
+                // The source is 0.0.0.0/0.
+                (Field::Source, Answer::Yes, false) => {}
+                (Field::Source, ..) if is_remote() => source = Some(condition),
+                (Field::Interface, Answer::No, false) if rule.has_port() && is_remote() => {
+                    source = source.or(Some(condition));
+                }
+                (_, answer, _) => applies = applies.min(answer),
+            }
+        }
+        (applies, source)
+    }
+}
+
+/// The sources that the chains of one hook name for a packet: networks, or the names of sets.
+#[derive(Default)]
+struct Sources<'a> {
+    allowed: BTreeSet<&'a str>,
+    blocked: BTreeSet<&'a str>,
+    /// A rule that allows a source names the port, too.
+    has_rule_for_port: bool,
+    /// Whether the chains drop the sources that no rule names.
+    drops_others: Answer,
+    /// An earlier rule of the current base chain may have accepted all sources.
+    may_have_accepted: bool,
+    /// The last base chain that keeps a source out.
+    chain: &'a str,
+}
+
+impl<'a> Sources<'a> {
+    fn at_hook(ruleset: &'a Ruleset, hook: &str, packet: &Packet<'_>) -> Self {
+        let mut sources = Self::default();
+        let is_ipv4 = packet.frontend.is_some_and(|address| address.is_ipv4());
+        let other_family = if is_ipv4 { "ip6 " } else { "ip " };
+        for (name, chain) in &ruleset.chains {
+            let is_for_ip = name.starts_with("ip") || name.starts_with("inet ");
+            if chain.hook.as_deref() != Some(hook) || !is_for_ip || name.starts_with(other_family) {
+                continue;
+            }
+            let mut own = Self::default();
+            match own.collect(ruleset, name, packet, Answer::Yes, 0) {
+                Some((Verdict::Accept, _)) => {}
+                Some((Verdict::Drop, _)) => own.drop_others(Answer::Yes),
+                _ if chain.drops_by_default => own.drop_others(Answer::Yes),
+                _ => {}
+            }
+            if own.drops_others != Answer::No || !own.blocked.is_empty() {
+                sources.chain = name;
+                sources.drops_others = sources.drops_others.max(own.drops_others);
+                sources.has_rule_for_port |= own.has_rule_for_port;
+                sources.allowed.extend(own.allowed);
+                sources.blocked.extend(own.blocked);
+            }
+        }
+        sources
+    }
+
+    /// Collects the sources of a chain up to its final rule, which is the first one that decides
+    /// for all sources. Returns that rule's verdict and position.
+    fn collect(
+        &mut self,
+        ruleset: &'a Ruleset,
+        chain: &str,
+        packet: &Packet<'_>,
+        is_reached: Answer,
+        depth: usize,
+    ) -> Option<(&'a Verdict, &'a Position)> {
+        let chain = ruleset.chains.get(chain).filter(|_| depth < MAX_DEPTH)?;
+        // Rules that only log belong to the rule after them.
+        for rules in chain.rules.split_inclusive(|rule| rule.verdict.is_some()) {
+            let rule = rules.last()?;
+            let mut position = &rules.first()?.position;
+            let mut verdict = rule.verdict.as_ref()?;
+            let (applies, source) = packet.meets_rule(rule);
+            let certainty = applies.min(is_reached);
+            if applies == Answer::No {
+                continue;
+            }
+            if let Verdict::Jump(next) | Verdict::Goto(next) = verdict {
+                match self.collect(ruleset, next, packet, certainty, depth + 1) {
+                    Some(end @ (Verdict::Accept | Verdict::Drop, _)) => (verdict, position) = end,
+                    _ if matches!(verdict, Verdict::Goto(_)) => verdict = &Verdict::Return,
+                    _ => continue,
+                }
+            }
+            let named = source
+                .iter()
+                .flat_map(|source| &source.values)
+                .map(String::as_str);
+            let is_negated = source.map(|source| source.is_negated);
+            match (verdict, is_negated) {
+                (_, None) if applies == Answer::Yes => return Some((verdict, position)),
+                (Verdict::Drop, Some(false)) if certainty == Answer::Yes => {
+                    self.blocked.extend(named)
+                }
+                (Verdict::Drop, Some(true)) => {
+                    self.allowed.extend(named);
+                    self.drop_others(certainty);
+                }
+                (Verdict::Drop, None) if !rule.may_depend_on_client => {}
+                (Verdict::Drop, _) => self.drop_others(Answer::Maybe),
+                (_, Some(false)) => {
+                    self.allowed.extend(named);
+                    self.has_rule_for_port |= rule.has_port();
+                }
+                (_, Some(true)) if certainty == Answer::Yes => {
+                    self.blocked.extend(named);
+                    self.may_have_accepted = true;
+                }
+                _ => self.may_have_accepted = true,
+            }
+        }
+        None
+    }
+
+    fn drop_others(&mut self, certainty: Answer) {
+        let certainty = if self.may_have_accepted {
+            Answer::Maybe
+        } else {
+            certainty
+        };
+        self.drops_others = self.drops_others.max(certainty);
+    }
+
+    fn has_allowlist(&self) -> bool {
+        self.drops_others == Answer::Yes && !self.allowed.is_empty()
+    }
+}
+
+/// The rule of a forward chain before which a new rule has to be; `None` if it can be the last one.
+pub(super) fn final_rule<'a>(ruleset: &'a Ruleset, chain: &str) -> Option<&'a Position> {
+    let end = Sources::default().collect(ruleset, chain, &Packet::default(), Answer::Yes, 0);
+    end.map(|(_, position)| position)
+}
+
+/// The two ways to limit the sources.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Limit {
+    Allowlist,
+    Blocklist,
+}
+
+/// The sources of the clients from one frontend to one backend.
+pub(super) struct Path<'a> {
+    frontend: SocketAddr,
+    pub(super) backend: SocketAddr,
+    input: Sources<'a>,
+    forward: Sources<'a>,
+}
+
+impl<'a> Path<'a> {
+    fn new(
+        ruleset: &'a Ruleset,
+        interface: Option<&str>,
+        exit: Option<&str>,
+        frontend: SocketAddr,
+        backend: SocketAddr,
+    ) -> Self {
+        let packet_to = |destination| Packet {
+            interface,
+            exit,
+            frontend: Some(frontend),
+            destination: Some(destination),
+            is_local: destination == frontend,
+        };
+        Self {
+            frontend,
+            backend,
+            input: Sources::at_hook(ruleset, "input", &packet_to(frontend)),
+            forward: Sources::at_hook(ruleset, "forward", &packet_to(backend)),
+        }
+    }
+
+    /// Whether `forward` allows sources for this service, and not only for others, such as a VPN.
+    pub(super) fn is_limited_on_purpose(&self) -> bool {
+        let is_repeated = |source: &&str| covers(&self.input.allowed, source);
+        self.forward.has_rule_for_port || self.forward.allowed.iter().any(is_repeated)
+    }
+
+    /// The limit of `input` that `forward` lacks or may lack, with its description. `is_private`:
+    /// `input` has an allowlist for some frontend of the service.
+    fn missing_limit(&self, is_private: bool) -> Option<(Level, Limit, String)> {
+        let Self {
+            frontend,
+            input,
+            forward,
+            ..
+        } = self;
+        let may_limit = forward.drops_others == Answer::Maybe;
+        let level = |is_certain: bool| {
+            if is_certain && !may_limit {
+                Level::Warning
+            } else {
+                Level::Note
+            }
+        };
+        if input.drops_others == Answer::Yes && is_private && !forward.has_allowlist() {
+            let text = format!("admits only some sources to {frontend}");
+            return Some((level(true), Limit::Allowlist, text));
+        }
+        let passes_forward = |source: &&&str| {
+            let may_be_allowed = network(source).is_none() || covers(&forward.allowed, source);
+            !covers(&forward.blocked, source) && (may_be_allowed || !forward.has_allowlist())
+        };
+        if let Some(source) = input.blocked.iter().find(passes_forward) {
+            let mut others = forward.blocked.difference(&input.blocked);
+            let is_certain = others.all(|other| network(other).is_some());
+            let text = format!("keeps {source} from {frontend}");
+            return Some((level(is_certain), Limit::Blocklist, text));
+        }
+        let is_known = |source: &&str| !is_private || covers(&input.allowed, source);
+        let is_repeated = forward.has_allowlist() && forward.allowed.iter().all(is_known);
+        let text = format!("may keep some sources from {frontend}");
+        (input.drops_others != Answer::No && !is_repeated).then_some((
+            Level::Note,
+            Limit::Allowlist,
+            text,
+        ))
+    }
+}
+
+/// The paths from each frontend of a service to each of its `backends` with the same IP version.
+pub(super) fn paths<'a>(
+    case: &Case,
+    ruleset: &'a Ruleset,
+    service: &Service,
+    backends: &[SocketAddr],
+) -> Vec<Path<'a>> {
+    let mut paths = Vec::new();
+    for (vip, ip) in case.vip_addresses() {
+        let interface = vip.interface.on(&case.identity.name).map(String::as_str);
+        let interface = interface.filter(|_| vip.announce == Announce::Arp);
+        for frontend in addresses_at(ip, &service.listen) {
+            let usable = backends
+                .iter()
+                .filter(|backend| backend.is_ipv4() == ip.is_ipv4());
+            for backend in usable {
+                let exit = exit_towards(&case.interfaces, backend.ip());
+                paths.push(Path::new(ruleset, interface, exit, frontend, *backend));
+            }
+        }
+    }
+    paths
+}
+
+/// The most serious difference between `input` and `forward` on the paths of a service.
+pub(super) fn check(ruleset: &Ruleset, service: &str, paths: &[Path<'_>]) -> Option<Finding> {
+    if !ruleset.is_listed {
+        return Some(Finding::note(
+            format!(
+                "the firewall's input rules don't apply to `{service}`, which has `forward = \"kernel\"`"
+            ),
+            "install nftables, so that `doctor` can find the sources that these rules keep out",
+        ));
+    }
+    let is_private = paths.iter().any(|path| path.input.has_allowlist());
+    let findings = paths.iter().filter_map(|path| {
+        let (level, limit, text) = path.missing_limit(is_private)?;
+        let chain = path.input.chain;
+        let advice = match limit {
+            Limit::Allowlist => "if the service is public, open its port in that chain; otherwise limit the sources in a forward chain",
+            Limit::Blocklist => "drop the same sources in a forward chain",
+        };
+        let mut hint = vec![format!("{advice}, for each backend:")];
+        hint.extend(example(ruleset, chain, path.backend, limit));
+        Some(Finding {
+            level,
+            message: format!(
+                "the firewall's chain `{chain}` {text}, but input rules don't apply to `{service}`, which has `forward = \"kernel\"`"
+            ),
+            hint: hint.join("\n           "),
+        })
+    });
+    findings.rev().max_by_key(|finding| finding.level)
+}
+
+/// Shell comments with the commands that limit a backend's sources, for the firewall of `chain`.
+pub(super) fn example(
+    ruleset: &Ruleset,
+    chain: &str,
+    backend: SocketAddr,
+    limit: Limit,
+) -> Vec<String> {
+    let ip = backend.ip();
+    let port = backend.port();
+    let is_of_iptables = ruleset
+        .chains
+        .get(chain)
+        .is_some_and(|chain| chain.is_of_iptables);
+    let is_of_ufw = is_of_iptables && ruleset.chains.contains_key("ip filter ufw-user-forward");
+    let is_allowlist = limit == Limit::Allowlist;
+    let mut lines = Vec::new();
+    if is_of_ufw {
+        let to = format!("to {ip} port {port} proto tcp");
+        if is_allowlist {
+            lines.push(format!("sudo ufw route delete allow {to}"));
+            lines.push(format!("sudo ufw route allow from NETWORK {to}"));
+            if ruleset
+                .chains
+                .get("ip filter FORWARD")
+                .is_some_and(|forward| !forward.drops_by_default)
+            {
+                lines.push(format!("sudo ufw route deny {to}"));
+            }
+        } else {
+            lines.push(format!("sudo ufw route prepend deny from NETWORK {to}"));
+        }
+    } else if is_of_iptables {
+        let iptables = iptables_for(backend);
+        let insert = format!("sudo {iptables} -I FORWARD -d {ip} -p tcp --dport {port}");
+        let negation = if is_allowlist { "! " } else { "" };
+        lines.push(format!("{insert} {negation}-s NETWORK -j DROP"));
+    } else {
+        // A table of its own also works beside firewalld, which accepts all packets with DNAT.
+        let family = if ip.is_ipv4() { "ip" } else { "ip6" };
+        let negation = if is_allowlist { "!= " } else { "" };
+        lines.push("sudo nft 'add table inet sources; add chain inet sources forward { type filter hook forward priority 0; }'".into());
+        lines.push(format!(
+            "sudo nft 'add rule inet sources forward {family} daddr {ip} tcp dport {port} {family} saddr {negation}{{ NETWORK }} drop'"
+        ));
+    }
+    if is_allowlist {
+        lines.push("Admit the other nodes, too, for their path checks.".into());
+    }
+    if !is_of_ufw {
+        lines.push("Add this limit to your firewall's file, or it ends at the next boot.".into());
+    }
+    lines.iter().map(|line| format!("#   {line}")).collect()
+}
+
+pub(super) fn iptables_for(backend: SocketAddr) -> &'static str {
+    if backend.is_ipv4() {
+        "iptables"
+    } else {
+        "ip6tables"
+    }
+}
+
+/// Whether `source` is one of `sources`, or a part of one.
+fn covers(sources: &BTreeSet<&str>, source: &str) -> bool {
+    let mut networks = sources.iter().copied().filter_map(network);
+    sources.contains(source)
+        || network(source).is_some_and(|inner| networks.any(|outer| outer.contains(&inner)))
+}
+
+fn is_loopback(source: &str) -> bool {
+    source == "lo" || network(source).is_some_and(|network| network.addr().is_loopback())
+}
+
+fn network(text: &str) -> Option<IpNet> {
+    let address = text.parse::<IpAddr>().map(IpNet::from);
+    address.ok().or_else(|| text.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected level, and the rules of `input` and of `forward`.
+    const ROWS: &str = "\
+        none | tcp dport { 80, 5432 } accept; ip saddr 10.8.0.0/24 accept; drop |
+        none | ip saddr 10.7.0.2 tcp dport 22 drop; ip saddr 127.0.0.0/8 drop; ip6 saddr fd07::2 drop |
+        none | iifname \"eth1\" tcp dport 5000-6000 counter accept comment \"no drop\"; drop |
+        warning | ct state established accept; ip saddr @apps tcp dport 5432 accept; drop |
+        warning | tcp dport vmap { 22 : accept, 5432 : jump limited } | ct state invalid drop
+        warning | iifname \"wg0\" tcp dport 5432 accept; drop |
+        warning | ip saddr != 10.8.0.0/24 reject | ip saddr != 10.8.0.0/24 tcp dport 5432 drop
+        none | ip saddr != 10.8.0.0/24 reject | ip saddr != 10.8.0.0/24 tcp dport 9000 drop
+        none | jump limited | ct original proto-dst 5432 ip saddr 10.9.0.1 accept; drop
+        note | jump limited | ip saddr 10.0.0.0/8 accept; drop
+        warning | jump limited | ct status dnat accept; jump limited
+        warning | jump limited | drop
+        warning | ip saddr @banned drop | ip saddr 10.6.0.2 drop
+        none | ip saddr 10.7.0.2 drop | ip saddr 10.7.0.0/24 drop
+        note | meta mark 0x1 accept; drop |
+        note | ip saddr . tcp dport { 10.8.0.2 . 5432 } accept; drop |";
+
+    #[test]
+    fn a_limit_that_only_input_has_is_a_warning_and_an_unknown_rule_is_a_note() {
+        let frontend = ([10, 9, 0, 100], 5432).into();
+        let backend = ([10, 9, 0, 11], 9000).into();
+        for row in ROWS.lines() {
+            let columns: Vec<_> = row.split('|').map(str::trim).collect();
+            let listing = format!(
+                "table inet host {{; set apps {{; elements = {{ 10.8.0.0/24,; 10.9.0.0/24 }}; }}
+                 chain limited {{; ip saddr @apps return; drop; }}
+                 chain input {{; type filter hook input priority 0; {}; }}
+                 chain forward {{; type filter hook forward priority 0; {}; }}; }}",
+                columns[1], columns[2]
+            );
+            let ruleset = Ruleset::of_nftables(&listing.replace(';', "\n"));
+            let path = Path::new(&ruleset, Some("eth1"), None, frontend, backend);
+            let level = check(&ruleset, "db", &[path]).map(|finding| finding.level.to_string());
+            assert_eq!(level.as_deref().unwrap_or("none"), columns[0], "{row}");
+        }
+    }
+}
