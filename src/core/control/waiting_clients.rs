@@ -5,8 +5,10 @@
 //! dead, the VIP's holder sends each listed client a SYN-ACK. The client replies with an ACK
 //! (RFC 5961 section 4.2). No kernel has a socket for that ACK, so the client gets a reset.
 //!
-//! A wrong entry does no harm: the ACK of a living connection reaches its socket, which ignores it.
-//! So the lists need no acknowledgements, and closed connections simply expire.
+//! An outdated entry does no harm: the ACK of a newer connection reaches its socket, which ignores
+//! it. So the lists need no acknowledgements, and closed connections simply expire. But a node that
+//! is only cut off counts as dead, too. Its clients' ACKs then reach the new holder, which resets
+//! connections that could have continued after the partition.
 //!
 //! Other programs send an ACK for this purpose (a "tickle ACK"). A stateful firewall often drops
 //! that, because its sequence number is wrong. It lets a SYN-ACK pass.
