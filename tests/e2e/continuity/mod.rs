@@ -6,6 +6,7 @@ mod active_programs;
 mod draining;
 mod forward_modes;
 mod hosts;
+mod idle_connections;
 mod kernel_forwarding;
 mod local_programs;
 mod real_programs;
@@ -20,6 +21,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     kernel_forwarding::TESTS,
     forward_modes::TESTS,
     hosts::TESTS,
+    idle_connections::TESTS,
     local_programs::TESTS,
     real_programs::TESTS,
     waiting_clients::TESTS,

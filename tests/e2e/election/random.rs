@@ -11,6 +11,8 @@
 //! | served | both services answer on both VIPs, from exactly the configured backends |
 //! | requests | without a fault, no request has failed and no open connection has ended, also none of a local program |
 //! | survive | the connections that the kernel forwards continue |
+//! | replicas | each node has the conntrack entry of each of these connections |
+//! | timeout | those that were busy and are idle now have the timeout of five days on the holder |
 //! | left | no old process, address or route is left; after the last step and a stop, nothing of chinthe is left |
 //!
 //! With an even seed the VIPs have `active = "all"` whenever the kernel forwards no service.
@@ -33,6 +35,7 @@ use chinthe_lab::{SESSIONS_PORT, Sandbox, Sessions, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::election::broken_paths;
+use crate::support::forwarded::{self, Busy, LONG_TIMEOUT};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -359,6 +362,8 @@ struct Cluster<'a> {
     /// The connections of the proxy and of the local programs.
     proxied: Vec<Sessions>,
     forwarded: Vec<Sessions>,
+    /// Forwarded connections that become idle after the step.
+    busy: Vec<Busy>,
 }
 
 impl<'a> Cluster<'a> {
@@ -376,6 +381,7 @@ impl<'a> Cluster<'a> {
             stopped: BTreeSet::new(),
             proxied: Vec::new(),
             forwarded: Vec::new(),
+            busy: Vec::new(),
         };
         cluster.check_service(&cluster.start_clients()?)?;
         Ok(cluster)
@@ -433,7 +439,7 @@ impl<'a> Cluster<'a> {
 
         self.check_service(&clients)?;
         self.close_proxied(step)?;
-        close("survive", mem::take(&mut self.forwarded))?;
+        self.close_forwarded()?;
         if !step.has_fault() {
             if self.double_answers() > double_answers {
                 let doubles: Vec<_> = self.arp_monitors.iter().map(ArpMonitor::doubles).collect();
@@ -530,6 +536,10 @@ impl<'a> Cluster<'a> {
             self.forwarded.push(
                 client.within(|| Sessions::open_to(&on_both_vips(KERNEL_SESSIONS), 10, PAUSE))?,
             );
+            for frontend in on_both_vips(KERNEL_SESSIONS) {
+                self.busy
+                    .push(Busy::start(forwarded::connect(self.lab, frontend)?));
+            }
         }
         // The guide allows the end of a connection that has only just begun.
         let replicated = Instant::now() + Duration::from_millis(200);
@@ -550,6 +560,50 @@ impl<'a> Cluster<'a> {
         }
         for sessions in self.proxied.drain(..) {
             thread::spawn(|| sessions.finish());
+        }
+        Ok(())
+    }
+
+    /// The checks `replicas`, `survive` and `timeout`.
+    fn close_forwarded(&mut self) -> Outcome {
+        if self.forwarded.is_empty() {
+            return Ok(());
+        }
+        let idle: Result<Vec<_>, _> = self.busy.drain(..).map(Busy::stop).collect();
+        let idle = idle.map_err(|error| format!("survive: {error}"))?;
+        eventually("replicas", || self.check_entries(|_, _| 0))?;
+        // These never pause, and unacknowledged data gives any connection a short timeout.
+        close("survive", mem::take(&mut self.forwarded))?;
+        eventually("timeout", || {
+            self.check_entries(|node, monitor| {
+                let is_holder = monitor.holder().as_deref() == Some(node.name());
+                if is_holder { LONG_TIMEOUT } else { 0 }
+            })
+        })?;
+        Ok(idle.iter().try_for_each(forwarded::query)?)
+    }
+
+    /// Checks that each node has an entry with at least `min_seconds` left for each forwarded
+    /// connection that is open in the client's kernel.
+    fn check_entries(&self, min_seconds: fn(&Node, &ArpMonitor) -> u64) -> Outcome {
+        for (frontend, monitor) in on_both_vips(KERNEL_SESSIONS)
+            .into_iter()
+            .zip(&self.arp_monitors)
+        {
+            let ports = forwarded::open_ports(self.lab, frontend)?;
+            if ports.is_empty() || monitor.holder().is_none() {
+                return Err(format!("{frontend} has no connection or no holder").into());
+            }
+            for node in self.lab.nodes() {
+                let timeouts = forwarded::timeouts(node, frontend)?;
+                let wanted = min_seconds(node, monitor);
+                if let Some(port) = ports.iter().find(|port| timeouts.get(port) < Some(&wanted)) {
+                    let name = node.name();
+                    return Err(
+                        format!("port {port} to {frontend}: {name} has {timeouts:?}").into(),
+                    );
+                }
+            }
         }
         Ok(())
     }
@@ -675,7 +729,7 @@ impl<'a> Cluster<'a> {
     /// Removes the last service of the kernel, or adds the first one. Its connections can't
     /// continue.
     fn toggle_forwarding(&mut self, node: &Node) -> Outcome {
-        close("survive", mem::take(&mut self.forwarded))?;
+        self.close_forwarded()?;
         self.toggle(node, |settings| &mut settings.is_all_proxied)
     }
 

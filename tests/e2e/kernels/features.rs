@@ -2,7 +2,6 @@
 //! and one for a kernel without it.
 
 use std::error::Error;
-use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::process::Command;
 
@@ -10,6 +9,7 @@ use chinthe_lab::{ConfigSource, SESSIONS_PORT, Sandbox};
 use rustix::process::{Signal, geteuid, kill_process};
 
 use crate::support::firewall::{await_table, nft};
+use crate::support::forwarded;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -94,17 +94,8 @@ fn connect(sandbox: Sandbox) -> Result<(Scene, TcpStream), Box<dyn Error>> {
             .config(ConfigSource::Kernel),
     )?;
     scene.client.finish();
-    let client = scene.lab.machine("client")?.namespace();
-    let mut stream = client.within(|| TcpStream::connect((VIP, SESSIONS_PORT)))?;
-    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    // These bytes ask the server for an echo.
-    stream.write_all(&[0; 5])?;
+    let stream = forwarded::connect(&scene.lab, (VIP, SESSIONS_PORT).into())?;
     Ok((scene, stream))
-}
-
-fn echo(mut stream: &TcpStream) -> io::Result<()> {
-    stream.write_all(&[0; 4])?;
-    stream.read_exact(&mut [0; 4])
 }
 
 fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners(
@@ -115,12 +106,11 @@ fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_
     }
     let (scene, stream) = connect(sandbox)?;
     let ha1 = scene.node("ha1")?;
-    echo(&stream)?;
     // A stopped forwarder can't install its rules again.
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     nft(ha1.machine(), &["flush", "ruleset"])?;
     host::load_firewall(ha1)?;
-    let result = echo(&stream);
+    let result = forwarded::query(&stream);
     assert_eq!(result.is_ok(), accepts(TABLE_OWNER)?, "{result:?}");
     kill_process(ha1.forwarder()?, Signal::CONT)?;
     await_table(&scene, ha1, "inet chinthe\n")

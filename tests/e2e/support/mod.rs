@@ -7,6 +7,7 @@ pub(crate) mod alerting;
 pub(crate) mod browser;
 pub(crate) mod cluster;
 pub(crate) mod firewall;
+pub(crate) mod forwarded;
 pub(crate) mod guide;
 pub(crate) mod harness;
 pub(crate) mod host;
