@@ -187,6 +187,15 @@ impl Reconciler {
             }
             match self.desired.repair(entry) {
                 Some(Repair::Remove) => self.replica.end(entry.key),
+                // A client's reset outside the window has shortened this timeout, without an event.
+                // The new holder has not seen the reset, and would keep the source port for days.
+                Some(Repair::Renew)
+                    if entry.is_liberal
+                        && entry.has_client_ended
+                        && self.replica.has_just_forwarded(entry.key) =>
+                {
+                    self.replica.end(entry.key)
+                }
                 Some(Repair::Renew) => self.replica.renew(entry.key),
                 None if entry.is_liberal => self.replica.correct_timeout(entry, began),
                 None => {}
@@ -378,6 +387,22 @@ mod tests {
             reconciler.begin_comparison(&dump, own_addresses(), start + at * SECOND);
             let changes = reconciler.take_changes(usize::MAX);
             assert_eq!(changes, expected.as_slice(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_former_holder_ends_a_moved_connection_whose_last_packet_was_a_reset() {
+        for (left, is_open) in [(9, false), (299, true)] {
+            let (mut reconciler, now) = started(true, &[connection(1)]);
+            reconciler.set_desired(desired(false), own_addresses(), now);
+            let dump = [ConntrackEntry {
+                is_liberal: true,
+                has_client_ended: true,
+                time_left: Some(left * SECOND),
+                ..ConntrackEntry::of(connection(1))
+            }];
+            reconciler.begin_comparison(&dump, own_addresses(), now);
+            assert_eq!(reconciler.replica.has(&connection(1)), is_open);
         }
     }
 

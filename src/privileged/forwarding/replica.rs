@@ -266,7 +266,7 @@ impl Replica {
     }
 
     /// Whether this node has held the connection's VIP a moment ago, and had the connection then.
-    fn has_just_forwarded(&self, key: Key) -> bool {
+    pub(super) fn has_just_forwarded(&self, key: Key) -> bool {
         let is_own = |known: &Known| known.began.is_some() || known.is_renewed;
         self.released.contains_key(&key.frontend.ip()) && self.open.get(&key).is_some_and(is_own)
     }
