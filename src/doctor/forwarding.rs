@@ -79,7 +79,7 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
                 _ if affected.all(sources::Path::is_limited_on_purpose) => {
                     findings.push(Finding::note(
                         format!("`{chain}` admits the forwarded clients of `{service}` only from some sources"),
-                        "the other nodes and the backends' replies have to pass, too",
+                        "repeat the clients' rule for the other nodes, whose path checks have to pass; so do the backends' replies",
                     ));
                     continue;
                 }

@@ -407,8 +407,17 @@ pub(super) fn example(
     } else if is_of_iptables {
         let iptables = iptables_for(backend);
         let insert = format!("sudo {iptables} -I FORWARD -d {ip} -p tcp --dport {port}");
-        let negation = if is_allowlist { "! " } else { "" };
-        lines.push(format!("{insert} {negation}-s NETWORK -j DROP"));
+        if is_allowlist {
+            // iptables can't negate a list of networks.
+            let own = format!("sources-{port}");
+            lines.push(format!(
+                "sudo {iptables} -N {own} && sudo {iptables} -A {own} -j DROP"
+            ));
+            lines.push(format!("sudo {iptables} -I {own} -s NETWORK -j RETURN"));
+            lines.push(format!("{insert} -j {own}"));
+        } else {
+            lines.push(format!("{insert} -s NETWORK -j DROP"));
+        }
     } else {
         // A table of its own also works beside firewalld, which accepts all packets with DNAT.
         let family = if ip.is_ipv4() { "ip" } else { "ip6" };
