@@ -190,7 +190,7 @@ impl<'a> Sources<'a> {
             match (verdict, is_negated) {
                 (_, None) if applies == Answer::Yes => return Some((verdict, position)),
                 (Verdict::Drop, Some(false)) if certainty == Answer::Yes => {
-                    self.blocked.extend(named)
+                    self.blocked.extend(named);
                 }
                 (Verdict::Drop, Some(true)) => {
                     self.allowed.extend(named);

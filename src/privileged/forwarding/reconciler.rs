@@ -194,7 +194,7 @@ impl Reconciler {
                         && entry.has_client_ended
                         && self.replica.has_just_forwarded(entry.key) =>
                 {
-                    self.replica.end(entry.key)
+                    self.replica.end(entry.key);
                 }
                 Some(Repair::Renew) => self.replica.renew(entry.key),
                 None if entry.is_liberal => self.replica.correct_timeout(entry, began),

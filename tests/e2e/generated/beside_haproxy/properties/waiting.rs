@@ -112,7 +112,7 @@ pub(super) fn compare_order(sample: &Sample<'_>) -> Option<String> {
     if !plan.limits.is_any_low() {
         return None;
     }
-    let overtakes = |late: &Visit, early: &Visit| {
+    let is_ahead = |late: &Visit, early: &Visit| {
         let is_same_queue = late.client.port == early.client.port
             && (!plan.balance.is_sticky() || late.host() == early.host());
         // A client that waits for its connect has left the queue.
@@ -128,7 +128,7 @@ pub(super) fn compare_order(sample: &Sample<'_>) -> Option<String> {
             && late.answered() + SERVED_EARLIER < early.answered()
     };
     let overtaken = sample.visits.map(|visits| {
-        let is_overtaken = |early: &&Visit| visits.iter().any(|late| overtakes(late, early));
+        let is_overtaken = |early: &&Visit| visits.iter().any(|late| is_ahead(late, early));
         visits
             .iter()
             .filter(|visit| visit.reply.is_some())
