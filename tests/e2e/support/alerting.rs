@@ -1,17 +1,18 @@
 //! The way from recorded scrapes to notifications: promtool evaluates `rules.yml` in virtual time,
 //! and a real Alertmanager with `alertmanager.yml` groups and inhibits the alerts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::error::Error;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
-use chinthe_lab::holds_within;
+use chinthe_lab::{Node, holds_within};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -21,6 +22,13 @@ use crate::support::reload::with;
 use crate::support::scene::WAIT_TIMEOUT;
 
 const CONFIGURATION: &str = include_str!("../../../dashboards/alertmanager.yml");
+
+/// The words of the rules. The names of their metrics are among them.
+static RULES: LazyLock<HashSet<&str>> = LazyLock::new(|| {
+    let text = include_str!("../../../dashboards/rules.yml");
+    text.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .collect()
+});
 
 /// The port of Alertmanager on the loopback interface of the lab's hub.
 const PORT: u16 = 9093;
@@ -40,6 +48,30 @@ pub(crate) type Alert = BTreeMap<String, String>;
 pub(crate) struct Change {
     firing: BTreeSet<Alert>,
     resolved: BTreeSet<Alert>,
+}
+
+/// The labels that Prometheus adds to the series of a target.
+pub(crate) fn target(node: &str, host: &str) -> String {
+    format!("job=\"chinthe\",cluster=\"shop\",node=\"{node}\",instance=\"{host}:7781\"")
+}
+
+/// The series that the rules use, as if Prometheus had a network of its own to the node.
+pub(crate) fn scrape(node: &Node) -> Scrape {
+    let target = target(node.name(), node.name());
+    let text = node
+        .metrics()
+        .map_or_else(|_| "up 0".to_owned(), |text| text + "up 1");
+    let samples = text
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| {
+            let (series, value) = line.rsplit_once(' ')?;
+            let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
+            RULES
+                .contains(name)
+                .then(|| (format!("{name}{{{target},{labels}"), value.to_owned()))
+        });
+    samples.collect()
 }
 
 /// The changes of the alerts in a Prometheus that starts with the first of these scrapes. The last

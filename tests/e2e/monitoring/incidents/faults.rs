@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use socket2::SockRef;
 
-use super::recording::{Recording, target};
+use super::recording::Recording;
 use crate::election::wall_clock;
-use crate::support::alerting::Scrape;
+use crate::support::alerting::{Scrape, target};
 use crate::support::firewall::drop_packets;
 use crate::support::harness::Outcome;
 use crate::support::host;

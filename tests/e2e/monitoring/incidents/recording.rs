@@ -1,26 +1,17 @@
 //! The scrapes of a cluster during an incident. Each one stands for a minute, so that a quarter of
 //! an hour takes some seconds.
 
-use std::collections::HashSet;
 use std::net::TcpStream;
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use chinthe_lab::Node;
 
-use crate::support::alerting::Scrape;
+use crate::support::alerting::{Scrape, scrape};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, Stage};
-
-/// The words of the rules. The names of their metrics are among them.
-static RULES: LazyLock<HashSet<&str>> = LazyLock::new(|| {
-    let text = include_str!("../../../../dashboards/rules.yml");
-    text.split(|c: char| !c.is_alphanumeric() && c != '_')
-        .collect()
-});
 
 /// The series that show the state of the cluster, as opposed to its traffic.
 const STATE: [&str; 7] = [
@@ -184,28 +175,4 @@ fn state(scrape: &Scrape) -> impl Iterator<Item = (&String, &String)> {
     scrape
         .iter()
         .filter(|(series, _)| STATE.iter().any(|name| series.starts_with(name)))
-}
-
-/// The labels that Prometheus adds to the series of a target.
-pub(super) fn target(node: &str, host: &str) -> String {
-    format!("job=\"chinthe\",cluster=\"shop\",node=\"{node}\",instance=\"{host}:7781\"")
-}
-
-/// The series that the rules use, as if Prometheus had a network of its own to the node.
-fn scrape(node: &Node) -> Scrape {
-    let target = target(node.name(), node.name());
-    let text = node
-        .metrics()
-        .map_or_else(|_| "up 0".to_owned(), |text| text + "up 1");
-    let samples = text
-        .lines()
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| {
-            let (series, value) = line.rsplit_once(' ')?;
-            let (name, labels) = series.split_once('{').unwrap_or((series, "}"));
-            RULES
-                .contains(name)
-                .then(|| (format!("{name}{{{target},{labels}"), value.to_owned()))
-        });
-    samples.collect()
 }
