@@ -2,12 +2,13 @@
 
 mod beside_haproxy;
 mod seeds;
+mod status;
 
 use crate::support::harness::Test;
 
 /// One test for each selected seed of each generator.
 pub(crate) fn tests() -> Vec<Test> {
-    let generators: &[seeds::Generator] = &[beside_haproxy::GENERATOR];
+    let generators: &[seeds::Generator] = &[beside_haproxy::GENERATOR, status::GENERATOR];
     generators
         .iter()
         .flat_map(seeds::Generator::tests)

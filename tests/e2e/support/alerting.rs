@@ -136,6 +136,13 @@ pub(crate) fn evaluate(scrapes: &[Scrape], file: &Path) -> io::Result<Vec<Change
     Ok(changes.collect())
 }
 
+/// The alerts that fire if the metrics stay for 20 minutes as they are in this scrape.
+pub(crate) fn lasting_alerts(scrape: Scrape, file: &Path) -> io::Result<BTreeSet<Alert>> {
+    // The last scrape lasts for ever, and no rule waits between 20 minutes and a day.
+    let last_change = evaluate(&[scrape], file)?.pop();
+    Ok(last_change.map(|change| change.firing).unwrap_or_default())
+}
+
 /// Reads `a="b", c="d"} 1.2E+01, `.
 #[expect(clippy::cast_sign_loss, reason = "the value is the number of a query")]
 fn parse_sample(sample: &str) -> Option<(usize, Alert)> {

@@ -1,0 +1,282 @@
+//! The machines of a plan: their start, their fault, and its repair.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
+
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
+
+use super::files::{self, BACKEND_PORT, MAX_CONNECTIONS};
+use super::plan::{CHECKED_PORT, Families, Fault, Plan, Setup};
+use super::server::{Server, State};
+use super::wire::connect;
+use crate::generated::seeds;
+use crate::support::firewall::{accept_packets, drop_packets};
+use crate::support::harness::Outcome;
+use crate::support::host;
+use crate::support::program::Program;
+use crate::support::scene::WAIT_TIMEOUT;
+
+pub(super) struct Cluster {
+    pub(super) plan: Plan,
+    /// The backends or the local programs, by machine and port.
+    servers: BTreeMap<(&'static str, u16), Server>,
+    /// The connections that keep a proxy at its limit.
+    idle_clients: Vec<TcpStream>,
+    drained: Vec<&'static str>,
+    powered_off: Vec<&'static str>,
+    pub(super) lab: Lab,
+}
+
+impl Cluster {
+    pub(super) fn start(sandbox: Sandbox, plan: &Plan) -> Result<Self, Box<dyn Error>> {
+        // Each machine inherits the mounts of the sandbox.
+        let hosts = sandbox.directory().join("hosts");
+        fs::write(&hosts, files::hosts(plan))?;
+        Command::new("mount")
+            .arg("--bind")
+            .arg(hosts)
+            .arg("/etc/hosts")
+            .succeed()?;
+        let lab = Lab::builder(sandbox)
+            .program(seeds::program())
+            .nodes(plan.nodes.len())
+            .backends(plan.setup.backends().len())
+            .config(ConfigSource::Text(files::configuration(plan)))
+            .without_daemons()
+            .start()?;
+        let mut cluster = Self {
+            plan: plan.clone(),
+            servers: BTreeMap::new(),
+            idle_clients: Vec::new(),
+            drained: Vec::new(),
+            powered_off: Vec::new(),
+            lab,
+        };
+        for name in plan.setup.backends() {
+            cluster.start_servers(name, &[BACKEND_PORT])?;
+        }
+        for name in plan.nodes {
+            cluster.start_node(name)?;
+        }
+        Ok(cluster)
+    }
+
+    fn start_servers(&mut self, name: &'static str, ports: &[u16]) -> Outcome {
+        for &port in ports {
+            let server = Server::start(self.lab.machine(name)?, port)?;
+            self.servers.insert((name, port), server);
+        }
+        Ok(())
+    }
+
+    /// Starts the programs of a node after a boot.
+    fn start_node(&mut self, name: &'static str) -> Outcome {
+        if !self.plan.setup.is_service() {
+            self.start_servers(name, self.plan.setup.ports())?;
+        }
+        let node = self.lab.node(name)?;
+        host::prepare(node)?;
+        if self.plan.setup == Setup::Primary {
+            host::open(node, &[format!("tcp dport {CHECKED_PORT}")])?;
+        }
+        Ok(node.start()?)
+    }
+
+    /// Causes the fault of the plan. A node whose drain is refused leaves the plan's faulty machines.
+    pub(super) fn cause_fault(&mut self) -> Outcome {
+        let Some((fault, _)) = self.plan.fault else {
+            return Ok(());
+        };
+        for name in self.plan.faulty.clone() {
+            self.cause_fault_on(name, fault)?;
+        }
+        match fault {
+            Fault::Drained => self.plan.faulty.clone_from(&self.drained),
+            Fault::InvalidClusterReload => {
+                let node = self.lab.node(self.plan.nodes[0])?;
+                node.command()
+                    .args(["reload", "--cluster"])
+                    .exit_with(&[1])?;
+            }
+            Fault::DaemonStops => {
+                // A daemon waits up to 30 s for its open connections.
+                for name in &self.plan.faulty {
+                    self.lab.node(name)?.wait_exit(3 * WAIT_TIMEOUT)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn cause_fault_on(&mut self, name: &'static str, fault: Fault) -> Outcome {
+        let machine = self.lab.machine(name)?;
+        match fault {
+            Fault::ProgramStops => {
+                for &port in self.faulty_ports() {
+                    self.servers
+                        .remove(&(name, port))
+                        .ok_or("no such server")?
+                        .stop()?;
+                }
+            }
+            Fault::ProgramHangs => self.set_servers(name, State::Hangs),
+            Fault::ProgramIsFull if self.is_fault_in_service() => {
+                let address: SocketAddr = match self.plan.families {
+                    Families::Ipv6 => (machine.ipv6(), CHECKED_PORT).into(),
+                    _ => (machine.address(), CHECKED_PORT).into(),
+                };
+                for _ in 0..MAX_CONNECTIONS {
+                    self.idle_clients
+                        .push(connect(self.lab.machine("client")?, address)?);
+                }
+            }
+            Fault::ProgramIsFull => self.set_servers(name, State::Full),
+            Fault::PortClosed => self.close_ports(name)?,
+            Fault::ClusterPortClosed => drop_packets(machine, "input", "udp dport 7780")?,
+            Fault::DaemonStops => self.lab.node(name)?.terminate()?,
+            Fault::DaemonHangs => self.lab.node(name)?.stop_daemon()?,
+            Fault::Drained => {
+                self.drain(name)?;
+            }
+            Fault::PoweredOff => self.power_off(name)?,
+            Fault::InvalidReload | Fault::InvalidClusterReload => {
+                let node = self.lab.node(name)?;
+                fs::write(
+                    node.config(),
+                    files::configuration(&self.plan) + "no_such_option = 1\n",
+                )?;
+                if fault == Fault::InvalidReload {
+                    node.command().arg("reload").exit_with(&[1])?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the fault is on nodes that have a service, and no local program.
+    fn is_fault_in_service(&self) -> bool {
+        self.plan.setup.is_service() && !self.plan.is_on_backends()
+    }
+
+    fn faulty_ports(&self) -> &'static [u16] {
+        if self.plan.is_on_backends() {
+            &[BACKEND_PORT]
+        } else {
+            self.plan.faulty_ports
+        }
+    }
+
+    fn set_servers(&self, name: &'static str, state: State) {
+        for &port in self.faulty_ports() {
+            self.servers[&(name, port)].set(state);
+        }
+    }
+
+    /// Acts like a firewall that has lost an opening: it still accepts established connections, and
+    /// all packets on the loopback interface.
+    fn close_ports(&self, name: &str) -> Outcome {
+        let (hook, port_field) = if self.plan.setup == Setup::Kernel && self.is_fault_in_service() {
+            ("forward", "meta l4proto tcp ct original proto-dst")
+        } else {
+            ("input", "tcp dport")
+        };
+        let family = if self.plan.closes_only_ipv6 {
+            "meta nfproto ipv6"
+        } else {
+            ""
+        };
+        for port in self.faulty_ports() {
+            let condition =
+                format!("iif != lo {family} {port_field} {port} tcp flags syn / syn,ack");
+            drop_packets(self.lab.machine(name)?, hook, &condition)?;
+        }
+        Ok(())
+    }
+
+    /// How often any node has acquired the VIP.
+    pub(super) fn count_takeovers(&self) -> usize {
+        let logs = self.lab.nodes().iter().map(Node::log_text);
+        logs.map(|log| log.matches("vip.acquired").count()).sum()
+    }
+
+    /// Runs `drain --node` on that node. Returns whether the command has succeeded.
+    pub(super) fn drain(&mut self, name: &'static str) -> Result<bool, Box<dyn Error>> {
+        let node = self.lab.node(name)?;
+        let output = node.command().args(["drain", "--node", name]).output()?;
+        let text = [output.stdout, output.stderr].concat();
+        println!(
+            "drain --node {name}: {}\n{}",
+            output.status,
+            String::from_utf8_lossy(&text)
+        );
+        // A command that fails may have drained the node, too.
+        let is_drained =
+            node.metric(&format!("chinthe_member_drained{{member=\"{name}\"}}"))? == Some(1.0);
+        if output.status.success() || is_drained {
+            self.drained.push(name);
+        }
+        Ok(output.status.success())
+    }
+
+    pub(super) fn power_off(&mut self, name: &'static str) -> Outcome {
+        match self.lab.node(name) {
+            Ok(node) => node.power_off()?,
+            Err(_) => self.lab.machine(name)?.remove_interface()?,
+        }
+        self.servers.retain(|(machine, _), _| *machine != name);
+        self.powered_off.push(name);
+        Ok(())
+    }
+
+    /// Removes the fault, powers all machines on, and ends all drains.
+    pub(super) fn repair(&mut self) -> Outcome {
+        self.idle_clients.clear();
+        for node in self.lab.nodes() {
+            fs::write(node.config(), files::configuration(&self.plan))?;
+        }
+        for name in self.plan.faulty.clone() {
+            if let Some((fault, _)) = self.plan.fault
+                && !self.powered_off.contains(&name)
+            {
+                self.repair_on(name, fault)?;
+            }
+        }
+        for name in self.powered_off.clone() {
+            self.lab.machine(name)?.boot()?;
+            if self.plan.nodes.contains(&name) {
+                self.start_node(name)?;
+            } else {
+                self.start_servers(name, &[BACKEND_PORT])?;
+            }
+        }
+        for name in &self.drained {
+            let mut ready = self.lab.node(name)?.command();
+            ready.args(["ready", "--node", name]);
+            // The node may still be starting.
+            if !holds_within(WAIT_TIMEOUT, || ready.succeed().is_ok()) {
+                ready.succeed()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn repair_on(&mut self, name: &'static str, fault: Fault) -> Outcome {
+        match fault {
+            Fault::ProgramStops => self.start_servers(name, self.faulty_ports())?,
+            Fault::ProgramIsFull if self.is_fault_in_service() => {}
+            Fault::ProgramHangs | Fault::ProgramIsFull => self.set_servers(name, State::Serves),
+            Fault::PortClosed | Fault::ClusterPortClosed => {
+                accept_packets(self.lab.machine(name)?)?
+            }
+            Fault::DaemonStops => self.lab.node(name)?.start()?,
+            Fault::DaemonHangs => self.lab.node(name)?.cont()?,
+            Fault::InvalidReload | Fault::InvalidClusterReload => self.lab.node(name)?.reload()?,
+            Fault::Drained | Fault::PoweredOff => {}
+        }
+        Ok(())
+    }
+}

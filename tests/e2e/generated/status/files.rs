@@ -1,0 +1,165 @@
+//! The configuration file and the `/etc/hosts` of a plan.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use super::plan::{CHECKED_PORT, FIRST_HOLDER, Plan, Setup};
+
+pub(super) const VIP_NAME: &str = "vi_1";
+/// The name of the service, or of the local program's check.
+pub(super) const PROGRAM_NAME: &str = "myapp";
+/// The name of the backend that has the addresses of all servers.
+pub(super) const POOL_NAME: &str = "mypool";
+pub(super) const BACKEND_PORT: u16 = 8000;
+/// The `max_connections` of the proxy's service. Clients that time out don't reach it.
+pub(super) const MAX_CONNECTIONS: usize = 100;
+
+/// This time and the advertisement interval are longer than the defaults, so that many clusters can
+/// share a busy machine.
+pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(3);
+const ADVERTISEMENT_INTERVAL: &str = "500ms";
+
+pub(super) fn configuration(plan: &Plan) -> String {
+    let program = if plan.setup.is_service() {
+        service(plan)
+    } else {
+        local_check(plan)
+    };
+    [cluster(plan), vip(plan), program].concat().join("\n") + "\n"
+}
+
+pub(super) fn hosts(plan: &Plan) -> String {
+    let lines = servers(plan)
+        .into_iter()
+        .map(|(_, ip)| format!("{ip} pool.test\n"));
+    format!("127.0.0.1 localhost\n{}", lines.collect::<String>())
+}
+
+fn cluster(plan: &Plan) -> Vec<String> {
+    let mut lines = vec![
+        "[cluster]\nname = 'shop'".into(),
+        format!("hang_timeout = '{HANG_TIMEOUT:?}'"),
+    ];
+    if plan.has_majority {
+        lines.push("quorum = 'majority'".into());
+    }
+    let addresses = (21..)
+        .take(plan.nodes.len())
+        .map(|host| format!("192.168.56.{host}"));
+    if plan.lists_nodes {
+        lines.push("[cluster.nodes]".into());
+        lines.extend(
+            plan.nodes
+                .iter()
+                .zip(addresses)
+                .map(|(name, ip)| format!("{name} = '{ip}'")),
+        );
+    } else {
+        lines.push(format!("seeds = {}", array(addresses)));
+    }
+    lines
+}
+
+fn vip(plan: &Plan) -> Vec<String> {
+    let mut lines = vec![
+        format!("[[vip]]\nname = '{VIP_NAME}'\ninterface = 'eth1'"),
+        format!("addresses = {}", array(plan.vip_addresses())),
+        format!("priority = {{ {FIRST_HOLDER} = 101 }}"),
+        format!("advertisement_interval = '{ADVERTISEMENT_INTERVAL}'"),
+    ];
+    if plan.is_active_all {
+        lines.push("active = 'all'".into());
+    }
+    if plan.setup == Setup::LocalPorts {
+        lines.push(format!("local_ports = {:?}", plan.setup.ports()));
+    }
+    if let Some(weight) = plan.track_weight {
+        let key = if plan.setup.is_service() {
+            "service"
+        } else {
+            "check"
+        };
+        lines.push(format!(
+            "track = [{{ {key} = '{PROGRAM_NAME}', weight = {weight} }}]"
+        ));
+    }
+    lines
+}
+
+fn local_check(plan: &Plan) -> Vec<String> {
+    let mut lines = vec![
+        format!("[[check]]\nname = '{PROGRAM_NAME}'\nport = {CHECKED_PORT}"),
+        check_options(plan),
+    ];
+    if plan.setup == Setup::Primary {
+        lines.push("path = '/primary'\npasses_on = 'one'".into());
+    }
+    lines
+}
+
+fn service(plan: &Plan) -> Vec<String> {
+    let listen = plan.destinations().into_iter().map(|destination| {
+        let any: IpAddr = if destination.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        SocketAddr::new(any, destination.port())
+    });
+    let mut lines = vec![
+        // The clients of a full proxy fill this backlog within seconds.
+        "[proxy]\nworkers = 1\nbacklog = 32".into(),
+        format!("[[service]]\nname = '{PROGRAM_NAME}'"),
+        format!("listen = {}", array(listen)),
+    ];
+    if plan.setup == Setup::Kernel {
+        lines.push("forward = 'kernel'".into());
+    } else {
+        lines.push(format!("max_connections = {MAX_CONNECTIONS}"));
+        lines.push("timeout = { client = '10m', server = '10m' }".into());
+    }
+    lines.push(format!("[service.check]\n{}", check_options(plan)));
+    let backend = |name: &str, address: String| {
+        format!("[[service.backend]]\nname = '{name}'\naddress = '{address}'")
+    };
+    if plan.has_backend_name {
+        lines.push(backend(POOL_NAME, format!("pool.test:{BACKEND_PORT}")));
+    } else {
+        for (name, ip) in servers(plan) {
+            lines.push(backend(
+                &name,
+                SocketAddr::new(ip, BACKEND_PORT).to_string(),
+            ));
+        }
+    }
+    lines
+}
+
+fn check_options(plan: &Plan) -> String {
+    let kind = if plan.has_http_check { "http" } else { "tcp" };
+    format!("type = '{kind}'\ninterval = '2s'\ntimeout = '1500ms'\nfall = 2\nrise = 2")
+}
+
+/// A name and the lab's address for each server, in each family of the VIP.
+fn servers(plan: &Plan) -> Vec<(String, IpAddr)> {
+    let mut servers = Vec::new();
+    for vip in plan.vip_addresses() {
+        for (name, number) in plan.setup.backends().iter().zip(1_u8..) {
+            servers.push(if vip.is_ipv4() {
+                (format!("{name}-v4"), [192, 168, 56, 10 + number].into())
+            } else {
+                (
+                    format!("{name}-v6"),
+                    [0xfd56, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(number)].into(),
+                )
+            });
+        }
+    }
+    servers
+}
+
+/// A TOML array of strings.
+fn array(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    format!("{texts:?}")
+}

@@ -1,0 +1,183 @@
+//! One observation of both sides: the wire, and what `status`, `doctor` and the alert rules report.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::thread;
+use std::time::Instant;
+
+use chinthe_lab::Node;
+use serde::Deserialize;
+
+use super::cluster::Cluster;
+use super::plan::Fault;
+use super::wire::{Results, Wire, find_holders};
+use crate::support::alerting::{Alert, lasting_alerts, scrape};
+use crate::support::program::{Program, WELL_OR_DEGRADED};
+
+/// A problem or a note, as in `status --json`.
+#[derive(Deserialize, PartialEq, Eq)]
+pub(super) struct Problem {
+    pub(super) kind: String,
+    pub(super) subject: String,
+    pub(super) message: String,
+    /// The nodes that report the problem.
+    #[serde(default)]
+    pub(super) nodes: Vec<String>,
+}
+
+pub(super) struct Status {
+    pub(super) exits_with_0: bool,
+    pub(super) text: String,
+    pub(super) problems: Vec<Problem>,
+}
+
+/// An error or a warning of `doctor`.
+#[derive(Debug)]
+pub(super) struct Finding {
+    /// The node on which `doctor` ran.
+    pub(super) node: &'static str,
+    pub(super) is_error: bool,
+    pub(super) message: String,
+    pub(super) hint: String,
+}
+
+pub(super) struct Observation {
+    pub(super) clients: Results,
+    /// The servers of the open connections that hang.
+    pub(super) hanging: Vec<String>,
+    pub(super) holders: BTreeSet<String>,
+    /// The status of each node that runs.
+    pub(super) statuses: BTreeMap<&'static str, Status>,
+    pub(super) findings: Vec<Finding>,
+    pub(super) alerts: BTreeSet<Alert>,
+}
+
+impl Status {
+    pub(super) fn of(node: &Node) -> Result<Self, Box<dyn Error>> {
+        let output = node.command().arg("status").output()?;
+        let json = node
+            .command()
+            .args(["status", "--json"])
+            .exit_with(WELL_OR_DEGRADED)?;
+        let mut json: serde_json::Value = serde_json::from_str(&json)?;
+        let mut problems: Vec<Problem> = serde_json::from_value(json["problems"].take())?;
+        // This note is about the load of the machine that runs the test.
+        problems.retain(|problem| problem.kind != "node_late");
+        Ok(Self {
+            exits_with_0: output.status.success(),
+            text: String::from_utf8(output.stdout)?,
+            problems,
+        })
+    }
+
+    pub(super) fn first_line(&self) -> &str {
+        self.text.lines().next().unwrap_or_default()
+    }
+}
+
+impl Observation {
+    /// Takes the reports now, and the wire from `since` on. Prints all of it.
+    pub(super) fn take(
+        cluster: &Cluster,
+        wire: &Wire,
+        since: Instant,
+    ) -> Result<Self, Box<dyn Error>> {
+        let lab = &cluster.lab;
+        let clients = wire.results(since);
+        let holders = find_holders(lab, &cluster.plan)?;
+        let mut statuses = BTreeMap::new();
+        for name in cluster.plan.running_nodes() {
+            statuses.insert(name, Status::of(lab.node(name)?)?);
+        }
+        let metrics = lab.nodes().iter().flat_map(scrape).collect();
+        let observation = Self {
+            clients,
+            holders,
+            statuses,
+            findings: run_doctors(cluster)?,
+            hanging: wire.hanging_connections(),
+            alerts: lasting_alerts(metrics, &lab.logs().with_file_name("alerts.yml"))?,
+        };
+        observation.print();
+        Ok(observation)
+    }
+
+    pub(super) fn critical_alerts(&self) -> impl Iterator<Item = &Alert> {
+        self.alerts
+            .iter()
+            .filter(|alert| alert["severity"] == "critical")
+    }
+
+    fn print(&self) {
+        for (destination, tally) in &self.clients {
+            println!(
+                "clients of {destination}: {:?} {:?}",
+                tally.answers, tally.failures
+            );
+        }
+        println!(
+            "holders: {:?}; connections hang at: {:?}",
+            self.holders, self.hanging
+        );
+        for alert in &self.alerts {
+            println!("alert: {alert:?}");
+        }
+        for finding in &self.findings {
+            println!("doctor: {finding:?}");
+        }
+        for (name, status) in &self.statuses {
+            println!("status of {name}: {}", status.text);
+        }
+    }
+}
+
+/// Runs `doctor` on all nodes that have power.
+fn run_doctors(cluster: &Cluster) -> Result<Vec<Finding>, Box<dyn Error>> {
+    let plan = &cluster.plan;
+    if plan.has(&[Fault::DaemonHangs]) {
+        return run_doctors_on(cluster, plan.nodes);
+    }
+    let mut findings = run_doctors_on(cluster, &plan.running_nodes())?;
+    if plan.has(&[Fault::DaemonStops]) {
+        // There `doctor` opens the cluster's port, so another `doctor` would take it for a daemon.
+        for &name in &plan.faulty {
+            findings.extend(run_doctors_on(cluster, &[name])?);
+        }
+    }
+    Ok(findings)
+}
+
+/// Runs `doctor` on these nodes at the same time, because it mostly waits.
+fn run_doctors_on(
+    cluster: &Cluster,
+    nodes: &[&'static str],
+) -> Result<Vec<Finding>, Box<dyn Error>> {
+    let mut doctors = Vec::new();
+    for &name in nodes {
+        let node = cluster.lab.node(name)?;
+        let mut doctor = node.command();
+        doctor
+            .args(["doctor", "--node", name, "--config"])
+            .arg(node.config());
+        doctors.push((name, thread::spawn(move || doctor.exit_with(&[0, 1]))));
+    }
+    let mut findings = Vec::new();
+    for (name, doctor) in doctors {
+        let output = doctor.join().expect("a command doesn't panic")?;
+        // Indented lines continue a finding.
+        let output = output.replace("\n ", " ");
+        findings.extend(output.lines().filter_map(|line| parse_finding(name, line)));
+    }
+    Ok(findings)
+}
+
+fn parse_finding(node: &'static str, line: &str) -> Option<Finding> {
+    let (level, text) = line.split_once([' ', ':'])?;
+    let (message, hint) = text.split_once("hint: ").unwrap_or((text, ""));
+    ["error", "warning"].contains(&level).then(|| Finding {
+        node,
+        is_error: level == "error",
+        message: message.trim().into(),
+        hint: hint.into(),
+    })
+}

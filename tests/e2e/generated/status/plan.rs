@@ -1,0 +1,317 @@
+//! The options and the fault that a seed chooses.
+//!
+//! A new choice goes last in [`Plan::new`]. Any other change gives the fixed seeds other plans.
+
+use std::net::{IpAddr, SocketAddr};
+
+use chinthe_lab::TARGET_IPV6;
+
+use crate::support::random_numbers::Random;
+use crate::support::scene::VIP;
+
+/// The port that the tracked check of a local program connects to.
+pub(super) const CHECKED_PORT: u16 = 8080;
+pub(super) const OTHER_PORT: u16 = 8443;
+
+/// The node with the highest priority. It also has the primary.
+pub(super) const FIRST_HOLDER: &str = "ha1";
+const NODES: [&str; 5] = [FIRST_HOLDER, "ha2", "ha3", "ha4", "ha5"];
+const BACKENDS: [&str; 3] = ["web1", "web2", "web3"];
+
+/// What serves the clients of the VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Setup {
+    Proxy,
+    Kernel,
+    /// A program on each node, at `local_ports`.
+    LocalPorts,
+    /// A program on each node, whose check passes on only one.
+    Primary,
+}
+
+/// The address families of the VIP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Families {
+    Ipv4,
+    Ipv6,
+    Both,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    /// A backend or a local program no longer listens.
+    ProgramStops,
+    /// A backend or a local program accepts connections, and never replies.
+    ProgramHangs,
+    /// A backend, a local program or the proxy serves only the connections that it has.
+    ProgramIsFull,
+    /// A firewall drops new connections.
+    PortClosed,
+    /// A firewall drops the messages of the other nodes.
+    ClusterPortClosed,
+    DaemonStops,
+    DaemonHangs,
+    Drained,
+    PoweredOff,
+    /// `reload` finds an invalid file.
+    InvalidReload,
+    /// `reload --cluster` finds an invalid file.
+    InvalidClusterReload,
+}
+
+/// The machines that have the fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Holder,
+    Standby,
+    AllNodes,
+    AllNodesButOne,
+    SomeBackends,
+    AllBackends,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Plan {
+    pub(super) setup: Setup,
+    pub(super) nodes: &'static [&'static str],
+    pub(super) families: Families,
+    pub(super) is_active_all: bool,
+    pub(super) has_majority: bool,
+    /// The file has `[cluster.nodes]`, and not only `seeds`.
+    pub(super) lists_nodes: bool,
+    /// The service has one backend, whose name has the addresses of all servers.
+    pub(super) has_backend_name: bool,
+    /// The health check or the tracked check has the type `http`, and not `tcp`.
+    pub(super) has_http_check: bool,
+    /// The weight with which the VIP tracks the service or the check.
+    pub(super) track_weight: Option<u8>,
+    pub(super) fault: Option<(Fault, Place)>,
+    /// The names of the machines at the fault's place.
+    pub(super) faulty: Vec<&'static str>,
+    /// The clients' ports that a fault on a node concerns.
+    pub(super) faulty_ports: &'static [u16],
+    /// The closed port of a node stays open for IPv4.
+    pub(super) closes_only_ipv6: bool,
+    /// The fault lasts for over a minute, after which nodes forget some events.
+    pub(super) lasts_long: bool,
+    /// The step after the fault is a drain, and not a power-off without warning.
+    pub(super) drains_next: bool,
+    /// That step concerns the holder, and not a standby.
+    pub(super) is_holder_next: bool,
+}
+
+impl Setup {
+    pub(super) fn is_service(self) -> bool {
+        matches!(self, Self::Proxy | Self::Kernel)
+    }
+
+    /// The ports at which clients connect.
+    pub(super) fn ports(self) -> &'static [u16] {
+        match self {
+            Self::Primary => &[CHECKED_PORT],
+            _ => &[CHECKED_PORT, OTHER_PORT],
+        }
+    }
+
+    pub(super) fn backends(self) -> &'static [&'static str] {
+        if self.is_service() { &BACKENDS } else { &[] }
+    }
+
+    /// The places at which this set-up can have the fault.
+    fn places(self, fault: Fault) -> Vec<Place> {
+        let is_on_nodes = match fault {
+            Fault::ProgramStops | Fault::ProgramHangs => !self.is_service(),
+            Fault::ProgramIsFull => self != Self::Kernel,
+            _ => true,
+        };
+        let mut places = Vec::new();
+        if is_on_nodes {
+            let most = if fault.ends_daemon() {
+                Place::AllNodesButOne
+            } else {
+                Place::AllNodes
+            };
+            places.extend([Place::Holder, Place::Standby, most]);
+        }
+        if self.is_service() && (fault.is_at_port() || fault == Fault::PoweredOff) {
+            places.extend([Place::SomeBackends, Place::AllBackends]);
+        }
+        places
+    }
+}
+
+impl Fault {
+    const AT_PORT: [Self; 4] = [
+        Self::ProgramStops,
+        Self::ProgramHangs,
+        Self::ProgramIsFull,
+        Self::PortClosed,
+    ];
+    const OF_MACHINE: [Self; 7] = [
+        Self::ClusterPortClosed,
+        Self::DaemonStops,
+        Self::DaemonHangs,
+        Self::Drained,
+        Self::PoweredOff,
+        Self::InvalidReload,
+        Self::InvalidClusterReload,
+    ];
+
+    pub(super) fn is_at_port(self) -> bool {
+        Self::AT_PORT.contains(&self)
+    }
+
+    /// Whether a node with this fault has no status any more.
+    pub(super) fn ends_daemon(self) -> bool {
+        matches!(
+            self,
+            Self::DaemonStops | Self::DaemonHangs | Self::PoweredOff
+        )
+    }
+}
+
+impl Place {
+    fn choose_machines(self, nodes: &[&'static str], random: &mut Random) -> Vec<&'static str> {
+        match self {
+            Self::Holder => vec![FIRST_HOLDER],
+            Self::Standby => vec![random.pick(&nodes[1..])],
+            Self::AllNodes => nodes.to_vec(),
+            Self::AllNodesButOne => {
+                let mut machines = nodes.to_vec();
+                machines.remove(random.below(nodes.len()));
+                machines
+            }
+            Self::SomeBackends => BACKENDS[..random.pick(&[1, 2])].to_vec(),
+            Self::AllBackends => BACKENDS.to_vec(),
+        }
+    }
+}
+
+impl Plan {
+    pub(super) fn new(seed: u64) -> Self {
+        use Setup::{Kernel, LocalPorts, Primary, Proxy};
+
+        let mut random = Random::new(seed);
+        // The set-ups with more options come more often.
+        let setup = random.pick(&[
+            Proxy, Proxy, Proxy, Kernel, Kernel, LocalPorts, LocalPorts, LocalPorts, Primary,
+        ]);
+        let nodes = &NODES[..random.pick(&[2, 2, 3, 3, 4, 5])];
+        let families = random.pick(&[Families::Ipv4, Families::Ipv6, Families::Both]);
+        let has_majority = random.per_mille(400);
+        let fault = if random.per_mille(550) {
+            random.pick(&Fault::AT_PORT)
+        } else {
+            random.pick(&Fault::OF_MACHINE)
+        };
+        let place = random.pick(&setup.places(fault));
+        let has_fault = random.per_mille(920);
+        let faulty = if has_fault {
+            place.choose_machines(nodes, &mut random)
+        } else {
+            Vec::new()
+        };
+        let is_on_nodes = faulty.iter().any(|name| nodes.contains(name));
+        let closes_port = is_on_nodes && fault == Fault::PortClosed;
+        let can_spare_a_port = match setup {
+            Proxy | Kernel => closes_port,
+            LocalPorts => is_on_nodes && fault.is_at_port() && fault != Fault::ProgramHangs,
+            Primary => false,
+        };
+        let faulty_ports = if can_spare_a_port {
+            random.pick(&[setup.ports(), &[CHECKED_PORT], &[OTHER_PORT]])
+        } else {
+            setup.ports()
+        };
+        Self {
+            setup,
+            nodes,
+            families,
+            is_active_all: matches!(setup, Proxy | LocalPorts) && random.coin(),
+            has_majority,
+            lists_nodes: has_majority || random.per_mille(700),
+            has_backend_name: setup.is_service() && random.coin(),
+            has_http_check: setup == Primary || random.coin(),
+            track_weight: match setup {
+                Proxy | Kernel => random.pick(&[None, Some(0), Some(2)]),
+                LocalPorts => random.pick(&[Some(0), Some(2)]),
+                Primary => Some(0),
+            },
+            fault: has_fault.then_some((fault, place)),
+            faulty,
+            faulty_ports,
+            closes_only_ipv6: closes_port && families == Families::Both && random.coin(),
+            lasts_long: random.per_mille(100),
+            drains_next: random.coin(),
+            is_holder_next: random.per_mille(750),
+        }
+    }
+
+    pub(super) fn vip_addresses(&self) -> Vec<IpAddr> {
+        match self.families {
+            Families::Ipv4 => vec![VIP.into()],
+            Families::Ipv6 => vec![TARGET_IPV6.into()],
+            Families::Both => vec![VIP.into(), TARGET_IPV6.into()],
+        }
+    }
+
+    /// Each address of the VIP with each port.
+    pub(super) fn destinations(&self) -> Vec<SocketAddr> {
+        let with_ports = |ip| {
+            self.setup
+                .ports()
+                .iter()
+                .map(move |port| SocketAddr::new(ip, *port))
+        };
+        self.vip_addresses()
+            .into_iter()
+            .flat_map(with_ports)
+            .collect()
+    }
+
+    /// Whether the fault is one of these.
+    pub(super) fn has(&self, faults: &[Fault]) -> bool {
+        self.fault.is_some_and(|(fault, _)| faults.contains(&fault))
+    }
+
+    /// Whether the fault is at one of these places.
+    pub(super) fn is_at(&self, places: &[Place]) -> bool {
+        self.fault.is_some_and(|(_, place)| places.contains(&place))
+    }
+
+    pub(super) fn is_on_backends(&self) -> bool {
+        self.is_at(&[Place::SomeBackends, Place::AllBackends])
+    }
+
+    pub(super) fn is_faulty(&self, machine: &str) -> bool {
+        self.faulty.contains(&machine)
+    }
+
+    /// The nodes whose daemons run in spite of the fault.
+    pub(super) fn running_nodes(&self) -> Vec<&'static str> {
+        let ends_daemon = self.fault.is_some_and(|(fault, _)| fault.ends_daemon());
+        let runs = |name: &&str| !(ends_daemon && self.is_faulty(name));
+        self.nodes.iter().copied().filter(runs).collect()
+    }
+
+    /// Whether the fault fails the health check of a backend, or the check of a local program.
+    pub(super) fn fails_check(&self) -> bool {
+        if self.has(&[Fault::ProgramHangs]) {
+            self.has_http_check
+        } else if self.setup.is_service() {
+            self.is_on_backends()
+        } else {
+            self.has(&[Fault::ProgramStops, Fault::ProgramIsFull])
+                && self.faulty_ports.contains(&CHECKED_PORT)
+        }
+    }
+
+    /// Whether the guide's page on monitoring lists the fault among those that no node notices.
+    pub(super) fn may_go_unreported(&self) -> bool {
+        // Only the proxy sees whether clients get replies.
+        let hangs_unseen = self.has(&[Fault::ProgramHangs]) && self.setup != Setup::Proxy;
+        // The file doesn't name the port of a primary's clients.
+        let closes_unknown_port = self.has(&[Fault::PortClosed]) && self.setup == Setup::Primary;
+        (hangs_unseen || closes_unknown_port) && !self.fails_check()
+    }
+}

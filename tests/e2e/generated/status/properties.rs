@@ -1,0 +1,177 @@
+//! The properties 1, 2, 3 and 7, which compare the two sides of an observation.
+
+use chinthe_lab::ExchangeFailure;
+
+use super::files::{PROGRAM_NAME, VIP_NAME};
+use super::observation::{Observation, Problem};
+use super::plan::{FIRST_HOLDER, Fault, Place, Plan};
+use super::violation::{Violation, Violations};
+use super::wire::is_served;
+
+/// The alerts about Prometheus' own scrapes. Counts of past events fire nothing here, because the
+/// metrics are constant.
+const SCRAPE_ALERTS: [&str; 3] = [
+    "ChintheClusterUnreachable",
+    "ChintheMetricsAbsent",
+    "ChintheNodeNotScraped",
+];
+
+/// Property 1.
+pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violations) {
+    if plan.may_go_unreported() {
+        return;
+    }
+    for (destination, tally) in &seen.clients {
+        if tally.answered() > 0 {
+            continue;
+        }
+        let outage = format!("all clients of {destination} fail");
+        if seen.critical_alerts().next().is_none() {
+            found.insert(Violation::OutageNotCritical, outage.clone());
+        }
+        for (node, status) in &seen.statuses {
+            let line = status.first_line();
+            if status.exits_with_0 || !names_outage(line, destination.port()) {
+                found.insert(
+                    Violation::OutageNotInFirstLine,
+                    format!("{outage}; {node}: {line}"),
+                );
+            }
+        }
+    }
+}
+
+/// Whether a line names the port, its program or its VIP, other than to name the VIP's holder.
+fn names_outage(line: &str, port: u16) -> bool {
+    let rest = line.replace(&format!("` holds `{VIP_NAME}`"), "");
+    [PROGRAM_NAME, VIP_NAME, &port.to_string()]
+        .iter()
+        .any(|name| rest.contains(name))
+}
+
+/// Property 2.
+pub(super) fn check_false_alarms(plan: &Plan, seen: &Observation, found: &mut Violations) {
+    let are_all_served = seen.clients.values().all(is_served);
+    for alert in seen.critical_alerts() {
+        let is_split_brain = alert["alertname"] == "ChintheVipTwoHolders" && seen.holders.len() > 1;
+        if are_all_served && !is_split_brain {
+            found.insert(Violation::CriticalWithoutOutage, format!("{alert:?}"));
+        }
+    }
+    if !plan.faulty.is_empty() {
+        return;
+    }
+    if !seen.alerts.is_empty() {
+        found.insert(Violation::AlertWithoutFault, format!("{:?}", seen.alerts));
+    }
+    if !are_all_served {
+        found.insert(Violation::ErrorWithoutFault, format!("{:?}", seen.clients));
+    }
+    if let Some(status) = seen.statuses.values().find(|status| !status.exits_with_0) {
+        found.insert(Violation::ErrorWithoutFault, status.first_line().into());
+    }
+    if let Some(finding) = seen.findings.iter().find(|finding| finding.is_error) {
+        found.insert(Violation::ErrorWithoutFault, format!("{finding:?}"));
+    }
+}
+
+/// Property 3. The `usual_notes` are those from before the fault.
+pub(super) fn check_omissions(
+    plan: &Plan,
+    seen: &Observation,
+    usual_notes: &[Problem],
+    found: &mut Violations,
+) {
+    let needs_report = !plan.faulty.is_empty() && !plan.may_go_unreported();
+    let alert = seen
+        .alerts
+        .iter()
+        .find(|alert| !SCRAPE_ALERTS.contains(&alert["alertname"].as_str()));
+    for (node, status) in &seen.statuses {
+        let is_as_usual = status
+            .problems
+            .iter()
+            .all(|problem| usual_notes.contains(problem));
+        if needs_report && is_as_usual {
+            found.insert(
+                Violation::FaultNotInStatus,
+                format!("{node}: {}", status.first_line()),
+            );
+        }
+        if !status.exits_with_0 && seen.alerts.is_empty() {
+            found.insert(
+                Violation::ProblemWithoutAlert,
+                format!("{node}: {}", status.first_line()),
+            );
+        }
+        if let Some(alert) = alert
+            && status.problems.is_empty()
+        {
+            found.insert(
+                Violation::AlertNotInStatus,
+                format!("{node} has nothing for {alert:?}"),
+            );
+        }
+    }
+}
+
+/// The first half of property 7. `moves` counts the takeovers since the fault began.
+pub(super) fn check_holder(plan: &Plan, seen: &Observation, moves: usize, found: &mut Violations) {
+    if !must_keep_holder(plan) {
+        return;
+    }
+    if moves > 0 || seen.holders.iter().any(|holder| holder != FIRST_HOLDER) {
+        found.insert(
+            Violation::VipMoves,
+            format!("{moves} moves, to {:?}", seen.holders),
+        );
+    }
+    if seen.holders.is_empty() {
+        found.insert(Violation::VipWithoutHolder, "no node answers".into());
+    }
+}
+
+fn must_keep_holder(plan: &Plan) -> bool {
+    // A tracked service is healthy while it has one backend.
+    let fails_tracked_check =
+        plan.track_weight.is_some() && plan.fails_check() && !plan.is_at(&[Place::SomeBackends]);
+    match plan.fault {
+        None => true,
+        Some(_) if fails_tracked_check => false,
+        // A drain is an order to move the VIP.
+        Some((Fault::Drained, _)) => false,
+        // No node may hold a VIP without votes.
+        Some((Fault::ClusterPortClosed, _)) if plan.has_majority => false,
+        Some((Fault::ProgramIsFull, _) | (_, Place::AllNodes)) => true,
+        Some(_) => plan.is_on_backends(),
+    }
+}
+
+/// The second half of property 7.
+pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Violations) {
+    // Without a holder no machine can send a reset.
+    if seen.holders.is_empty() {
+        return;
+    }
+    let has_silent_server =
+        plan.has(&[Fault::ProgramHangs]) || plan.has(&[Fault::PoweredOff]) && plan.is_on_backends();
+    for server in &seen.hanging {
+        if !(has_silent_server && plan.is_faulty(server)) {
+            found.insert(
+                Violation::OpenConnectionHangs,
+                format!("its server is {server}"),
+            );
+        }
+    }
+    if has_silent_server || plan.has(&[Fault::ProgramIsFull, Fault::PortClosed]) {
+        return;
+    }
+    for (destination, tally) in &seen.clients {
+        if tally.failures.contains_key(&ExchangeFailure::TimedOut) {
+            found.insert(
+                Violation::NewConnectionHangs,
+                format!("{destination}: {tally:?}"),
+            );
+        }
+    }
+}

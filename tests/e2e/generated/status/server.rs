@@ -1,0 +1,115 @@
+//! One port of a backend or of a local program, which can hang or be full.
+//!
+//! The server replies with its machine's name: to an HTTP request, and to each [`PING`] of a
+//! connection that stays open.
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::thread::{self, JoinHandle};
+
+use chinthe_lab::Machine;
+use socket2::{Domain, Socket, Type};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+
+use super::plan::FIRST_HOLDER;
+
+pub(super) const PING: &[u8] = b"?";
+
+const BACKLOG: i32 = 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Serves,
+    Hangs,
+    /// The server accepts nothing, and its queue is full. Its open connections continue.
+    Full,
+}
+
+pub(super) struct Server {
+    orders: mpsc::UnboundedSender<State>,
+    thread: JoinHandle<io::Result<()>>,
+}
+
+impl Server {
+    /// Listens at all addresses of the machine.
+    pub(super) fn start(machine: &Machine, port: u16) -> io::Result<Self> {
+        let name = machine.name().to_owned();
+        machine.namespace().within(|| {
+            let socket = Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None)?;
+            socket.set_reuse_address(true)?;
+            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
+            socket.listen(BACKLOG)?;
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_io()
+                .build()?;
+            let (orders, receiver) = mpsc::unbounded_channel();
+            let thread = thread::spawn(move || runtime.block_on(accept(socket, name, receiver)));
+            Ok(Self { orders, thread })
+        })
+    }
+
+    pub(super) fn set(&self, state: State) {
+        self.orders.send(state).expect("the server runs");
+    }
+
+    /// Closes the port and all connections.
+    pub(super) fn stop(self) -> io::Result<()> {
+        drop(self.orders);
+        self.thread.join().expect("the server doesn't panic")
+    }
+}
+
+async fn accept(
+    socket: Socket,
+    name: String,
+    mut orders: mpsc::UnboundedReceiver<State>,
+) -> io::Result<()> {
+    let listener = TcpListener::from_std(socket.try_clone()?.into())?;
+    let port = listener.local_addr()?.port();
+    let state = watch::Sender::new(State::Serves);
+    loop {
+        let is_full = *state.borrow() == State::Full;
+        tokio::select! {
+            Ok((stream, _)) = listener.accept(), if !is_full => {
+                tokio::spawn(reply(stream, name.clone(), state.subscribe()));
+            }
+            order = orders.recv() => {
+                let Some(order) = order else { return Ok(()) };
+                state.send_replace(order);
+                if order == State::Full {
+                    socket.listen(1)?;
+                    // Linux queues one connection more than the backlog.
+                    for _ in 0..2 {
+                        tokio::spawn(TcpStream::connect((Ipv4Addr::LOCALHOST, port)));
+                    }
+                } else {
+                    socket.listen(BACKLOG)?;
+                }
+            }
+        }
+    }
+}
+
+async fn reply(
+    mut stream: TcpStream,
+    name: String,
+    state: watch::Receiver<State>,
+) -> io::Result<()> {
+    let mut request = [0; 1024];
+    while stream.read(&mut request).await? > 0 {
+        if *state.borrow() == State::Hangs {
+            continue;
+        }
+        if request.starts_with(PING) {
+            stream.write_all(name.as_bytes()).await?;
+            continue;
+        }
+        let is_replica = request.starts_with(b"GET /primary") && name != FIRST_HOLDER;
+        let status = if is_replica { "503 Replica" } else { "200 OK" };
+        let response = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{name}\n");
+        return stream.write_all(response.as_bytes()).await;
+    }
+    Ok(())
+}

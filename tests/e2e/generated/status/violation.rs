@@ -1,0 +1,53 @@
+//! The ways in which the eight properties can be violated.
+
+use std::collections::BTreeMap;
+
+/// Each violation of a run, with an example of what was seen.
+pub(super) type Violations = BTreeMap<Violation, String>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Violation {
+    OutageNotInFirstLine,
+    OutageNotCritical,
+    CriticalWithoutOutage,
+    AlertWithoutFault,
+    ErrorWithoutFault,
+    FaultNotInStatus,
+    AlertNotInStatus,
+    ProblemWithoutAlert,
+    StatusBlamesMachine,
+    StatusBlamesFirewall,
+    AlertBlamesMachine,
+    DoctorBlamesMachine,
+    DoctorBlamesFirewall,
+    NoSpare,
+    UnsafeDrain,
+    VipMoves,
+    VipWithoutHolder,
+    OpenConnectionHangs,
+    NewConnectionHangs,
+    NoRecovery,
+}
+
+impl Violation {
+    /// The number of the property in the [list](super).
+    pub(super) fn property(self) -> u8 {
+        match self {
+            Self::OutageNotInFirstLine | Self::OutageNotCritical => 1,
+            Self::CriticalWithoutOutage | Self::AlertWithoutFault | Self::ErrorWithoutFault => 2,
+            Self::FaultNotInStatus | Self::AlertNotInStatus | Self::ProblemWithoutAlert => 3,
+            Self::StatusBlamesMachine
+            | Self::StatusBlamesFirewall
+            | Self::AlertBlamesMachine
+            | Self::DoctorBlamesMachine
+            | Self::DoctorBlamesFirewall => 4,
+            Self::NoSpare => 5,
+            Self::UnsafeDrain => 6,
+            Self::VipMoves
+            | Self::VipWithoutHolder
+            | Self::OpenConnectionHangs
+            | Self::NewConnectionHangs => 7,
+            Self::NoRecovery => 8,
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! What happens on the wire: new clients, open connections, and ARP or ND replies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{Client, ClientPlan, Lab, LabError, Machine, Tally, holds_within};
+
+use super::plan::Plan;
+use super::server::PING;
+use crate::support::host;
+use crate::support::scene::WAIT_TIMEOUT;
+
+/// The time after which a client gives up. It is enough to repeat a lost SYN once.
+pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time between two clients, over all destinations.
+const CLIENT_INTERVAL: Duration = Duration::from_millis(50);
+/// So many clients in a row show that a destination is served.
+const CLIENTS_IN_A_ROW: usize = 10;
+/// An open connection hangs if a request gets neither a reply nor a reset in this time.
+const HANG_TIME: Duration = Duration::from_secs(4);
+const ARP_REQUESTS: u64 = 20;
+const OPEN_CONNECTIONS: usize = 12;
+
+/// The results of new clients, by destination.
+pub(super) type Results = BTreeMap<SocketAddr, Tally>;
+
+pub(super) struct Wire {
+    started: Instant,
+    clients: BTreeMap<SocketAddr, Client>,
+
+    /// Each open connection with the name of its server.
+    connections: Vec<(TcpStream, String)>,
+}
+
+impl Wire {
+    pub(super) fn watch(lab: &Lab, plan: &Plan) -> Result<Self, LabError> {
+        let started = Instant::now();
+        let destinations = plan.destinations();
+        let interval = CLIENT_INTERVAL * destinations.len() as u32;
+        let mut clients = BTreeMap::new();
+        for &target in &destinations {
+            let client = lab.client(ClientPlan {
+                target,
+                interval,
+                timeout: CLIENT_TIMEOUT,
+            })?;
+            clients.insert(target, client);
+        }
+        Ok(Self {
+            started,
+            clients,
+
+            connections: Vec::new(),
+        })
+    }
+
+    pub(super) fn open_connections(&mut self, lab: &Lab) -> Result<(), Box<dyn Error>> {
+        for destination in self.clients.keys().cycle().take(OPEN_CONNECTIONS) {
+            let stream = connect(lab.machine("client")?, *destination)?;
+            let server = ping(&stream)?;
+            self.connections.push((stream, server));
+        }
+        Ok(())
+    }
+
+    /// Sends a request on each open connection. Returns the servers of those that hang.
+    pub(super) fn hanging_connections(&self) -> Vec<String> {
+        let hangs = |stream| ping(stream).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+        thread::scope(|scope| {
+            let requests: Vec<_> = self
+                .connections
+                .iter()
+                .map(|(stream, server)| scope.spawn(move || hangs(stream).then(|| server.clone())))
+                .collect();
+            requests
+                .into_iter()
+                .filter_map(|request| request.join().expect("a request doesn't panic"))
+                .collect()
+        })
+    }
+
+    /// The results of the clients that have started since then, and have ended.
+    pub(super) fn results(&self, since: Instant) -> Results {
+        self.clients
+            .iter()
+            .map(|(destination, client)| (*destination, client.tally(since)))
+            .collect()
+    }
+
+    /// Waits until new clients are served at these destinations. Returns whether that happened.
+    pub(super) fn is_served_within(&self, timeout: Duration, destinations: &[SocketAddr]) -> bool {
+        let since = Instant::now();
+        let is_served = |destination| {
+            let exchanges = self.clients[destination].exchanges(since);
+            let served = exchanges
+                .iter()
+                .rev()
+                .take_while(|exchange| exchange.outcome.is_ok());
+            served.count() >= CLIENTS_IN_A_ROW
+        };
+        holds_within(timeout, || destinations.iter().all(is_served))
+    }
+
+    /// Prints a line with the time since the first client.
+    pub(super) fn log(&self, text: &str) {
+        println!("=== {:.0?}: {text}", self.started.elapsed());
+    }
+}
+
+/// The nodes that answer ARP or ND for the VIP. The requests cost each node CPU time, so they don't
+/// run all the time.
+pub(super) fn find_holders(lab: &Lab, plan: &Plan) -> Result<BTreeSet<String>, LabError> {
+    let since = Instant::now();
+    let monitor = lab.arp_monitor(plan.vip_addresses()[0])?;
+    lab.wait_for("ARP requests", WAIT_TIMEOUT, || {
+        monitor.requests() >= ARP_REQUESTS
+    })?;
+    Ok(monitor.answerers(since))
+}
+
+/// Makes the next clients ask for the VIP's MAC address. A former holder with open connections
+/// would otherwise go on serving them, although no other host could reach the VIP.
+pub(super) fn forget_holder(lab: &Lab) -> Result<(), LabError> {
+    host::flush_neighbours(lab.machine("client")?)
+}
+
+pub(super) fn is_served(tally: &Tally) -> bool {
+    tally.answered() > 0 && tally.failed() == 0
+}
+
+pub(super) fn connect(from: &Machine, to: SocketAddr) -> io::Result<TcpStream> {
+    from.namespace()
+        .within(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT))
+}
+
+/// Returns the reply, which is empty after the end of the connection.
+fn ping(mut stream: &TcpStream) -> io::Result<String> {
+    stream.set_read_timeout(Some(HANG_TIME))?;
+    stream.write_all(PING)?;
+    let mut reply = [0; 64];
+    let length = loop {
+        match stream.read(&mut reply) {
+            // The end of a child process interrupts a read with a timeout.
+            Err(error) if error.kind() == ErrorKind::Interrupted => {}
+            result => break result?,
+        }
+    };
+    Ok(String::from_utf8_lossy(&reply[..length]).into_owned())
+}
