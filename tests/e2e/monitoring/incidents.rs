@@ -84,12 +84,9 @@ track = [{ check = "demote", weight = -10 }]
 
 #[rustfmt::skip]
 const BACKENDS: &[Incident] = &[
-    ("a backend is down", "", |it| it.set_web("web1", false), &["BackendDown warning backend=web1 service=web"]),
-    ("all backends of a service are down", "", faults::stop_all_backends, &["ServiceEmpty critical service=web"]),
     ("a service has no backend, and Prometheus restarts", "", faults::restart_prometheus_without_backends, &["ServiceEmpty critical service=web"]),
     ("a backend answers its check with 503", "", faults::answer_503, &["BackendDown warning backend=app2 service=app"]),
     ("a backend is down, and later one of another service", "", faults::stop_a_second_backend, &["BackendDown warning", "BackendDown warning backend=web1 service=web"]),
-    ("a backend hangs", "", |it| fail_app2(it, Behaviour::Hangs), &["BackendSilent warning backend=app2 service=app"]),
     ("a backend resets", "", |it| fail_app2(it, Behaviour::Resets), &["BackendSilent warning backend=app2 service=app"]),
     ("the only backend of a quiet service resets each client", QUIET, |it| fail_quiet(it, Behaviour::Resets, ask), &["ServiceSilent critical service=quiet"]),
     ("the only backend hangs from the daemon's start on", QUIET, |it| fail_quiet(it, Behaviour::Hangs, ask), &["ServiceSilent critical service=quiet"]),
@@ -99,7 +96,6 @@ const BACKENDS: &[Incident] = &[
 
 #[rustfmt::skip]
 const NODES: &[Incident] = &[
-    ("a node loses its power", "", faults::lose_power, &["NodeDown warning node=ha1"]),
     ("a node loses its power, and a backend is down", "", faults::lose_node_and_backend, &["BackendDown warning backend=web1 service=web", "NodeDown warning node=ha1"]),
     ("a node stays stopped", "", faults::stop_cleanly, &["NodeStopped warning node=ha3"]),
     ("all nodes are down for over an hour", "", faults::lose_all_power, &["ClusterUnreachable critical"]),

@@ -105,7 +105,7 @@ pub(super) fn fail_app2(it: &Recording<'_>, behaviour: Behaviour) -> Outcome {
     it.await_problem(&["ha1"], "backend_silent", "app/app2")
 }
 
-pub(super) fn stop_all_backends(it: &mut Recording<'_>) -> Outcome {
+fn stop_all_backends(it: &mut Recording<'_>) -> Outcome {
     it.set_web("web1", false)?;
     it.set_web("web2", false)
 }
@@ -341,7 +341,7 @@ pub(super) fn reboot_each_node(it: &mut Recording<'_>) -> Outcome {
     Ok(())
 }
 
-pub(super) fn lose_power(it: &mut Recording<'_>) -> Outcome {
+fn lose_power(it: &mut Recording<'_>) -> Outcome {
     it.stage.lab.node("ha1")?.power_off()?;
     await_problem(
         &it.stage.lab,
