@@ -116,16 +116,16 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
     let is_tolerated = |violation: &Violation| {
         !seeds::is_strict() && known_failures::cause(&plan, *violation).is_some()
     };
-    let (mut seen, mut found) = observe(&cluster, &wire, &baseline)?;
+    let (mut observed, mut found) = observe(&cluster, &wire, &baseline)?;
     for _ in 1..OBSERVATIONS {
         if found.keys().all(is_tolerated) {
             break;
         }
-        let (seen_again, found_again) = observe(&cluster, &wire, &baseline)?;
-        seen = seen_again;
+        let (later, found_again) = observe(&cluster, &wire, &baseline)?;
+        observed = later;
         found.retain(|violation, _| found_again.contains_key(violation));
     }
-    next_step::check(&mut cluster, &wire, &seen, &mut found)?;
+    next_step::check(&mut cluster, &wire, &observed, &mut found)?;
 
     wire.log("the repair begins");
     let recovery = cluster
@@ -161,12 +161,12 @@ fn await_start(cluster: &Cluster, wire: &Wire) -> Result<Baseline, Box<dyn Error
             nodes.iter().all(reports_holder)
         })?;
 
-    let mut notes = Vec::new();
+    let mut reported = Vec::new();
     for node in nodes {
-        notes.extend(Status::of(node)?.problems);
+        reported.extend(Status::of(node)?.problems);
     }
     Ok(Baseline {
-        notes,
+        notes: reported,
         takeovers: cluster.count_takeovers(),
     })
 }
