@@ -20,11 +20,6 @@ type Row = (&'static str, &'static [Violation], fn(&Plan) -> bool);
 const ROWS: &[Row] = &[
     // Backends
     (
-        "a dead server behind a name is not reported",
-        &[FaultNotInStatus],
-        |plan| plan.has_backend_name && plan.is_at(&[SomeBackends]) && plan.fails_check(),
-    ),
-    (
         "a silent server behind a name is not reported",
         &[FaultNotInStatus],
         |plan| plan.has_backend_name && plan.is_at(&[SomeBackends]) && !plan.fails_check(),
