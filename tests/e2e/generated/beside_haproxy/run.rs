@@ -79,7 +79,7 @@ pub(super) fn perform(
     let wait_until = |time| {
         sides
             .haproxy
-            .block_on(async { tokio::time::sleep_until(time).await })
+            .block_on(async { tokio::time::sleep_until(time).await });
     };
     let event_at = start + Duration::from_millis(EVENT);
     let interrupt = |state, duration| {

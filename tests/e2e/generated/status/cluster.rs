@@ -270,7 +270,7 @@ impl Cluster {
             Fault::ProgramIsFull if self.is_fault_in_service() => {}
             Fault::ProgramHangs | Fault::ProgramIsFull => self.set_servers(name, State::Serves),
             Fault::PortClosed | Fault::ClusterPortClosed => {
-                accept_packets(self.lab.machine(name)?)?
+                accept_packets(self.lab.machine(name)?)?;
             }
             Fault::DaemonStops => self.lab.node(name)?.start()?,
             Fault::DaemonHangs => self.lab.node(name)?.cont()?,

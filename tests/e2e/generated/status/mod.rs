@@ -7,7 +7,7 @@
 //!    true.
 //! 2. If all clients are served, no critical rule is true, except for two holders. Without a fault no
 //!    rule is true, `status` exits with 0, and `doctor` has no error.
-//! 3. Each lasting fault is a problem or a note, and so is the cause of each true rule. While `status`
+//! 3. Each lasting fault is a problem or a note, like the cause of each true rule. While `status`
 //!    exits with 3, a rule is true.
 //! 4. No problem, alert or finding of `doctor` blames an intact node, firewall or backend.
 //! 5. If `status` exits with 0 and has no note, clients are served again after a node's power-off.

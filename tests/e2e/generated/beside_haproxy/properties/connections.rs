@@ -21,7 +21,11 @@ pub(super) fn compare_fates(sample: &Sample<'_>) -> Option<String> {
         let is_at_host =
             |visit: &Visit| visit.host() == Some(host) && visit.answered() < sample.record.event_at;
         // A few connections may all belong to one of the two lines of a host.
-        let lines = regular.iter().filter(|other| **other == host).count();
+        let lines = regular
+            .iter()
+            .copied()
+            .filter(|other| *other == host)
+            .count();
         let needed = if lines > 1 { 8 } else { 1 };
         let count = sample.count(is_at_host);
         let fates = sample.visits.map(|visits| -> BTreeSet<Fate> {
