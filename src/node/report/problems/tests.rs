@@ -236,7 +236,7 @@ impl Pair {
     }
 
     fn found(&self) -> Vec<Problem> {
-        find(&self.own, &self.traffic, &Counters::default())
+        find(&self.own, &self.traffic, &self.counters)
     }
 
     fn problems(&self) -> Vec<ProblemText> {
