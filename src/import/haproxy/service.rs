@@ -512,6 +512,21 @@ fn service(
         {
             service.use_one_backend_at_a_time();
         }
+        if has_static_weights(&back_lines) {
+            for backend in &mut service.backends {
+                if backend
+                    .options
+                    .remove(key::SERVICE_CHECK_SLOW_START)
+                    .is_some()
+                {
+                    let text = format!(
+                        "server {}: haproxy ignores `slowstart` with this `balance`",
+                        backend.name
+                    );
+                    report.note(service.line, text);
+                }
+            }
+        }
         service.share_checks();
         // An agent can set a limit, too.
         let is_limited =

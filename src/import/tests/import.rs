@@ -1030,6 +1030,21 @@ fn a_global_maxconn_that_now_limits_a_virtual_server_is_reported() {
 }
 
 #[test]
+fn a_slow_start_is_carried_over_only_if_haproxy_applies_it() {
+    for (balance, expected) in [
+        ("roundrobin", true),
+        ("static-rr", false),
+        ("source", false),
+        ("source\n hash-type consistent", true),
+    ] {
+        let imported = listen(&format!(
+            "balance {balance}\n server a 10.0.0.3:80 check slowstart 9s"
+        ));
+        assert_eq!(imported.toml.contains("slow_start"), expected, "{balance}");
+    }
+}
+
+#[test]
 fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
     for (balance, expected) in [
         ("", "10.0.0.3:80"),
