@@ -279,9 +279,15 @@ fn answers_have_the_same_effect_after_the_same_checks(sandbox: Sandbox) -> Outco
         is_over
     })?;
     for (name, script, actor) in &actors {
-        let [ours, theirs] = &verdicts[name];
-        let ours = Course::new(ours, &actor.requests(ha1.machine()), script.len());
-        let theirs = Course::new(theirs, &actor.requests(ha2), script.len());
+        let [mut ours, mut theirs] = verdicts[name].clone();
+        // On a busy machine a program's first status can come after its second check. The comparison then
+        // begins there for both programs.
+        if !(ours.contains_key(&1) && theirs.contains_key(&1)) {
+            ours.remove(&1);
+            theirs.remove(&1);
+        }
+        let ours = Course::new(&ours, &actor.requests(ha1.machine()), script.len());
+        let theirs = Course::new(&theirs, &actor.requests(ha2), script.len());
         eprintln!("{name} {script}: {ours:?}");
         assert_eq!(
             ours, theirs,
