@@ -210,11 +210,9 @@ fn move_and_stay_idle(sandbox: Sandbox, moves: &[Move]) -> Outcome {
         })?;
         exchange_all()?;
     }
-
-    // The reset comes after the move's last bulk sync, and at least one dump follows it.
-    holds_within(Duration::from_secs(2), || false);
     reset(closing.client, closing.backend)?;
-    holds_within(Duration::from_secs(seconds - 1), || false);
+
+    holds_within(Duration::from_secs(seconds + 1), || false);
     for connection in &connections {
         let client = connection.client.local_addr()?;
         connection
