@@ -220,6 +220,9 @@ impl AddressCheck {
         let mut may_repeat_at = Instant::now();
         // The latest result, unless a check was requested since.
         let mut last = None;
+        // The latest reported result: when it has ended, and whether it was a failure.
+        let mut reported_at = Instant::now();
+        let mut has_failed = false;
         loop {
             let started_at = Instant::now();
             let drain_status = self.target.check.drain_status.filter(|_| !self.is_down());
@@ -235,19 +238,27 @@ impl AddressCheck {
             let outcome = outcome.map(|_| started_at.elapsed());
             let success = outcome.is_ok();
             let ended_at = Instant::now();
-            let is_repeated = last.replace(success) == Some(success) && success != self.is_down();
-            let repeated_at = is_repeated.then(|| ended_at.into_std());
-            (self.report)(HealthReport::Backend(HealthCheckResult {
-                backend,
-                address,
-                outcome,
-                repeated_at,
-            }));
+            // A request must not bring the failures that count for `fall` closer together.
+            let is_early =
+                has_failed && ended_at < end_of_pause(reported_at, self.pause_after(false));
+            if success || !is_early || self.is_down() {
+                let is_repeated =
+                    last.replace(success) == Some(success) && success != self.is_down();
+                let repeated_at = is_repeated.then(|| ended_at.into_std());
+                (self.report)(HealthReport::Backend(HealthCheckResult {
+                    backend,
+                    address,
+                    outcome,
+                    repeated_at,
+                }));
+                reported_at = ended_at;
+                has_failed = !success;
+            }
 
             // The core's verdict on this result arrives during the pause, and can change its length.
             while self.orders.borrow_and_update().requests == requests {
                 tokio::select! {
-                    () = sleep_until(end_of_pause(ended_at, self.pause_after(success))) => break,
+                    () = sleep_until(end_of_pause(reported_at, self.pause_after(success))) => break,
                     Ok(()) = self.orders.changed() => {}
                 }
             }

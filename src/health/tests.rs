@@ -127,6 +127,18 @@ async fn a_requested_check_does_not_wait_for_the_interval() {
 }
 
 #[tokio::test]
+async fn a_requested_check_adds_no_failure_before_the_interval_is_over() {
+    let (_socket, closed) = closed_port();
+    let interval = 500 * MILLISECOND;
+    let begun_at = Instant::now();
+    let (health, mut reports) = start(vec![target(ONE, &Endpoint::Address(closed), interval)]);
+    next(&mut reports).await;
+    health.check_now(ONE);
+    assert_eq!(next(&mut reports).await.outcome, Err(CheckFailure::Refused));
+    assert!(begun_at.elapsed() >= interval / 2);
+}
+
+#[tokio::test]
 async fn many_requests_do_not_exceed_the_maximum_rate() {
     let (_listener, endpoint) = listener();
     let (health, mut reports) = start(vec![target(ONE, &endpoint, HOUR)]);
