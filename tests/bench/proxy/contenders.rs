@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -177,7 +178,7 @@ impl Running {
         backends: &[SocketAddr],
         directory: &Path,
     ) -> Result<Self> {
-        let address = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let address = free_address()?;
         let directory = directory.join(contender.name());
         fs::create_dir_all(&directory)?;
         let command = if contender == Contender::Nginx {
@@ -348,8 +349,15 @@ fn serves(address: SocketAddr, turn: &mut impl FnMut() -> Result<()>) -> Result<
     Ok(false)
 }
 
+/// An address whose TCP and UDP ports are free. The port is below the range from which the kernel
+/// chooses, so that no client or other contender gets it before its program has started.
 fn free_address() -> Result<SocketAddr> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?)
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(20_000);
+    let ports = (0..1_000).map(|_| NEXT_PORT.fetch_add(1, Ordering::Relaxed));
+    ports
+        .map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+        .find(|address| TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok())
+        .context("no port is free")
 }
 
 /// `defaults` are further lines of that section.

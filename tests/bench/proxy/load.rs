@@ -37,6 +37,7 @@ pub(crate) enum Job {
 /// The end of a [`Load::run`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Until {
+    /// After this time, but not before the first exchange or byte.
     Over(Duration),
     /// After so many exchanges.
     Count(u64),
@@ -214,17 +215,18 @@ impl Load {
         }
         let cpu = own_cpu();
         let began = Instant::now();
-        let deadline = match until {
-            Until::Over(time) => began + time,
-            Until::Count(_) => began + WAIT_TIMEOUT,
-        };
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let enough = matches!(until, Until::Count(count) if self.seen.count >= count);
-            if left.is_zero() || enough {
+            let elapsed = began.elapsed();
+            let has_result = self.job == Job::Idle || self.seen.count > 0 || self.seen.bytes > 0;
+            let limit = match until {
+                Until::Over(time) if has_result => time,
+                Until::Count(count) if self.seen.count >= count => break,
+                Until::Over(_) | Until::Count(_) => WAIT_TIMEOUT,
+            };
+            if elapsed >= limit {
                 break;
             }
-            self.turn(left)?;
+            self.turn(limit.saturating_sub(elapsed))?;
         }
         self.running = false;
         if let Some(failure) = self.failure.take() {
@@ -411,7 +413,8 @@ impl Load {
         match rustix::net::recv(&end.socket, &mut self.buffer[..], RecvFlags::empty()) {
             Ok((_, count)) if count > 0 => {
                 end.received += count;
-                if end.received >= REQUEST {
+                // A download is its own answer. It may have filled the socket before the request arrives.
+                if end.received >= REQUEST && self.job != Job::Down {
                     end.received -= REQUEST;
                     let sent =
                         rustix::net::send(&end.socket, &self.buffer[..ANSWER], SendFlags::NOSIGNAL);
