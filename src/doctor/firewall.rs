@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::process::Command;
 
+use super::ruleset::Ruleset;
+use super::sources::last_blocking_rule;
 use super::{Case, Finding, Level, commands_hint, in_parallel};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind};
 use chinthe_report::status::Status;
@@ -27,6 +29,8 @@ enum Kind {
     /// `chain` is family, table and name of an input chain.
     Nftables {
         chain: String,
+        /// The index, from 0, of the chain's last rule that drops particular sources.
+        blocklist_end: Option<usize>,
     },
 }
 
@@ -163,7 +167,7 @@ impl Firewall {
         let name = match &self.kind {
             Kind::Ufw => "ufw".to_owned(),
             Kind::Firewalld { zone } => format!("firewalld (zone `{zone}`)"),
-            Kind::Nftables { chain } => format!("nftables (chain `{chain}`)"),
+            Kind::Nftables { chain, .. } => format!("nftables (chain `{chain}`)"),
         };
         let mut closed: Vec<Ports> = Vec::new();
         for &(protocol, port) in needed {
@@ -218,9 +222,16 @@ impl Firewall {
                     range(ports, '-')
                 )
             }
-            Kind::Nftables { chain } => {
+            Kind::Nftables {
+                chain,
+                blocklist_end,
+            } => {
+                let position = match blocklist_end {
+                    Some(index) => format!("add rule {chain} index {index}"),
+                    None => format!("insert rule {chain}"),
+                };
                 format!(
-                    "sudo nft insert rule {chain} {protocol} dport {} accept",
+                    "sudo nft {position} {protocol} dport {} accept",
                     range(ports, '-')
                 )
             }
@@ -364,6 +375,7 @@ fn values<'a>(listing: &'a str, key: &'a str) -> impl Iterator<Item = &'a str> {
 /// Reads the output of `nft list ruleset`: one firewall for each table of `family` or `inet` whose
 /// input chain drops by default.
 fn read_nftables(ruleset: &str, family: &str) -> Vec<Firewall> {
+    let rules = Ruleset::of_nftables(ruleset);
     let read_table = |table: &str| {
         let (name, _) = table.strip_prefix("table ")?.split_once(" {")?;
         name.split(' ')
@@ -379,8 +391,12 @@ fn read_nftables(ruleset: &str, family: &str) -> Vec<Firewall> {
         let input =
             chains().find(|chain| chain.contains("hook input") && chain.lines().any(drops))?;
         let chain = format!("{name} {}", input.split(' ').next()?);
+        let blocklist_end = last_blocking_rule(&rules, &chain).map(|rule| rule.number - 1);
         let mut firewall = Firewall {
-            kind: Kind::Nftables { chain },
+            kind: Kind::Nftables {
+                chain,
+                blocklist_end,
+            },
             open: Vec::new(),
             has_other_rules: false,
         };

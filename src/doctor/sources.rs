@@ -232,6 +232,25 @@ pub(super) fn final_rule<'a>(ruleset: &'a Ruleset, chain: &str) -> Option<&'a Po
     end.map(|(_, position)| position)
 }
 
+/// The last rule of a chain that drops particular sources, itself or by a jump to a blocklist.
+pub(super) fn last_blocking_rule<'a>(ruleset: &'a Ruleset, chain: &str) -> Option<&'a Position> {
+    let drops_sources = |rule: &Rule| {
+        let is_source =
+            |condition: &Condition| condition.field == Field::Source && !condition.is_negated;
+        rule.verdict == Some(Verdict::Drop) && rule.conditions.iter().any(is_source)
+    };
+    let blocks = |rule: &&Rule| match &rule.verdict {
+        Some(Verdict::Jump(name)) => ruleset.chains.get(name).is_some_and(|next| {
+            let drops_all =
+                |rule: &Rule| rule.verdict == Some(Verdict::Drop) && rule.conditions.is_empty();
+            next.rules.iter().any(drops_sources) && !next.rules.iter().any(drops_all)
+        }),
+        _ => drops_sources(rule),
+    };
+    let last = ruleset.chains.get(chain)?.rules.iter().rfind(blocks)?;
+    Some(&last.position)
+}
+
 /// The two ways to limit the sources.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Limit {

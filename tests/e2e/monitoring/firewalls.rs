@@ -15,6 +15,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor),
     test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist),
+    test_fn!(the_command_that_opens_a_port_keeps_a_blocklist),
     test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem).rewrites_packets(),
     test_fn!(a_reload_names_a_closed_new_port_and_the_status_names_only_its_service),
 ];
@@ -187,6 +188,44 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
         shell(ha1, &command)?;
         lab.wait_for(&command, WAIT_TIMEOUT, || client.within(connect).is_ok())?;
         let refusal = other.within(connect).err().map(|error| error.kind());
+        assert_eq!(refusal, Some(ErrorKind::ConnectionRefused), "{command}");
+    }
+    Ok(())
+}
+
+fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome {
+    let proxied = alone().replace("'kernel'", "'proxy'");
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .config(ConfigSource::Text(proxied))
+        .start()?;
+    let ha1 = lab.node("ha1")?;
+    let client = lab.machine("client")?.namespace();
+    let stranger = lab.machine("web2")?;
+    let connect = || TcpStream::connect_timeout(&(VIP, 80).into(), WAIT_TIMEOUT / 10);
+    let block = format!("ip saddr {} reject with tcp reset", stranger.address());
+    for rule in [&block, "jump banned"] {
+        let table = format!(
+            "table inet host {{ chain banned {{ {block}; }}; chain input {{ type filter hook input priority 0; \
+             ct state established accept; udp dport 0-65535 accept; iif lo accept; {rule}; drop; }}; }}"
+        );
+        shell(ha1, &format!("nft 'flush ruleset; {table}'"))?;
+        let report = ha1
+            .command()
+            .args(["doctor", "--node", "ha1", "--config"])
+            .arg(ha1.config())
+            .exit_with(&[0, 1])?;
+        let line = report
+            .lines()
+            .find(|line| line.ends_with("tcp dport 80 accept"));
+        let command = line.ok_or(report.clone())?.replace("sudo ", "");
+        shell(ha1, &command)?;
+        lab.wait_for(&command, WAIT_TIMEOUT, || client.within(connect).is_ok())?;
+        let refusal = stranger
+            .namespace()
+            .within(connect)
+            .err()
+            .map(|error| error.kind());
         assert_eq!(refusal, Some(ErrorKind::ConnectionRefused), "{command}");
     }
     Ok(())
