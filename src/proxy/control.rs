@@ -241,6 +241,12 @@ impl Proxy {
             sum.cut += worker.shared.cut.get();
             counters.add_to(&mut sum, table.ids(), has_backends);
         }
+        if has_backends {
+            let streaks = table.streaks.iter();
+            sum.streaks = streaks
+                .filter_map(|(endpoint, streak)| Some((*endpoint, streak.get()?)))
+                .collect();
+        }
         sum.proxied = sum.services.values().map(|service| service.active).sum();
         self.forwarded
             .lock()

@@ -85,12 +85,18 @@ impl Pool {
         }
     }
 
-    /// The backends that a new client may be sent to. With `balance = "first"`, the list ends with
-    /// the first backend that has no connection limit.
+    /// The backends of [`endpoints_in_use`](Self::endpoints_in_use).
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
+        let endpoints = self.endpoints_in_use().into_iter();
+        endpoints.map(|(_, backend)| backend).collect()
+    }
+
+    /// The endpoints that a new client may be sent to. With `balance = "first"`, the list ends with
+    /// the first one that has no connection limit.
+    pub fn endpoints_in_use(&self) -> BTreeSet<EndpointId> {
         let mut in_use = BTreeSet::new();
         for target in self.targets.iter().chain(&self.fallback) {
-            in_use.insert(target.backend);
+            in_use.insert(target.endpoint());
             if self.balance.waits_for_verdict() && target.max_connections.is_none() {
                 break;
             }

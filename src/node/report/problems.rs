@@ -8,8 +8,8 @@ use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use chinthe_config::{self as config, CheckKind, Config};
 use chinthe_core::{
-    AdminState, Backend, Cause, CheckId, CheckResult, Contribution, Member, MemberState, Quorum,
-    Reason, Service, Tracked, Verdict, VipInstance, VipState, Weight,
+    AdminState, Backend, Cause, CheckId, CheckResult, Contribution, Endpoint, Member, MemberState,
+    Quorum, Reason, Service, Tracked, Verdict, VipInstance, VipState, Weight,
 };
 use chinthe_proxy::Counters;
 use chinthe_report::status::{Checked, InterfaceFault, Problem, ProblemKind, Unusable};
@@ -534,28 +534,34 @@ impl Search<'_> {
     /// Reports each backend that leaves connections without a reply, and the service too if all its
     /// backends in use do that.
     fn in_replies(&mut self, service: &Service) {
-        let is_silent = |backend: &&Backend| self.traffic.is_silent(backend.id());
-        let silent: Vec<_> = service.backends().iter().filter(is_silent).collect();
-        if silent.is_empty() {
+        let mut has_silent = false;
+        for backend in service.backends() {
+            let addresses = backend.endpoints().iter().filter_map(Endpoint::address);
+            let silent: Vec<_> = addresses
+                .filter(|address| self.traffic.is_silent((*address, backend.id())))
+                .collect();
+            if silent.is_empty() {
+                continue;
+            }
+            has_silent = true;
+            let problem = |only_at| Problem::BackendSilent {
+                backend: (service, backend).into(),
+                only_at,
+            };
+            if silent.len() == backend.endpoints().len() {
+                self.found.push(problem(None));
+            } else {
+                self.found.extend(silent.into_iter().map(Some).map(problem));
+            }
+        }
+        if !has_silent {
             return;
         }
-        let in_use = self
-            .snapshot
-            .core
-            .pool(service.id())
-            .unwrap_or_default()
-            .backends_in_use();
-        if in_use
-            .iter()
-            .all(|backend| self.traffic.is_silent(*backend))
-        {
+        let pool = self.snapshot.core.pool(service.id()).unwrap_or_default();
+        let mut in_use = pool.endpoints_in_use().into_iter();
+        if in_use.all(|endpoint| self.traffic.is_silent(endpoint)) {
             self.found.push(Problem::ServiceSilent {
                 service: service.name().into(),
-            });
-        }
-        for backend in silent {
-            self.found.push(Problem::BackendSilent {
-                backend: (service, backend).into(),
             });
         }
     }

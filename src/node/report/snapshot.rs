@@ -605,10 +605,10 @@ impl Snapshot {
             connections_total: counted.map(|counted| counted.connections),
             connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
             usable: backend.is_usable(),
-            silent: !own.is_empty()
-                && own.contains(&Problem::BackendSilent {
-                    backend: (service, backend).into(),
-                }),
+            silent: own.iter().any(|problem| match problem {
+                Problem::BackendSilent { backend: name, .. } => *name == (service, backend).into(),
+                _ => false,
+            }),
             traffic: Some(traffic),
         })
     }

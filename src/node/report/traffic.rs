@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::incidents::RECENT;
-use chinthe_config::{self as config, Config};
-use chinthe_core::{BackendId, Core, Time, VipId, VipState};
-use chinthe_proxy::{BackendCounters, Counters};
+use chinthe_config::Config;
+use chinthe_core::{BackendId, Core, EndpointId, Time, VipId, VipState};
+use chinthe_proxy::{Counters, Streak};
 use chinthe_wire::member_id;
 
 /// A backend is silent after this many connections in a row without a reply.
@@ -26,9 +26,8 @@ pub(crate) struct TrafficWatch {
     /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
-    /// The tracking of unanswered connections, for each backend that has ever left one without a
-    /// reply.
-    silences: BTreeMap<BackendId, Silence>,
+    /// The addresses of backends that have not replied to their last clients.
+    silences: BTreeMap<EndpointId, Silence>,
     /// The VIPs whose clients this node served at the last update.
     served: BTreeSet<VipId>,
 }
@@ -41,7 +40,13 @@ impl TrafficWatch {
         self.full_backends
             .retain(|_, at| now.since(*at) < 2 * RECENT);
         self.silences
-            .retain(|id, _| counters.backends.contains_key(id));
+            .retain(|endpoint, _| counters.streaks.contains_key(endpoint));
+        for (endpoint, streak) in &counters.streaks {
+            self.silences
+                .entry(*endpoint)
+                .or_default()
+                .update(*streak, now);
+        }
         let occupied_before = std::mem::take(&mut self.occupied);
         for service in &config.services {
             for backend in &service.backends {
@@ -59,19 +64,12 @@ impl TrafficWatch {
                     self.occupied
                         .insert(backend.id, unchanged.unwrap_or((numbers, now)));
                 }
-                if counted.unanswered > 0 {
-                    let silence = self.silences.entry(backend.id).or_default();
-                    silence.update(counted, now);
-                    if !service.replies {
-                        silence.streak = None;
-                    }
-                }
             }
         }
     }
 
     /// Resets the count of unanswered connections where no reply could reset it any more: for
-    /// backends that get no clients, and for all backends when a VIP has left this node.
+    /// addresses that get no clients or needn't reply, and for all when a VIP has left this node.
     pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config, node: &str) {
         let me = member_id(node);
         let vips = core.vips().iter();
@@ -82,17 +80,24 @@ impl TrafficWatch {
             served.map(chinthe_core::VipInstance::id).collect(),
         );
         let has_lost_vip = !before.is_subset(&self.served);
-        for service in &config.services {
-            if !self.has_streak_in(service) {
-                continue;
+        let counting = self
+            .silences
+            .iter()
+            .filter(|(_, silence)| silence.period.is_some());
+        let backends: BTreeSet<_> = counting.map(|((_, backend), _)| *backend).collect();
+        let mut in_use = BTreeSet::new();
+        for service in config.services.iter().filter(|service| service.replies) {
+            if service
+                .backends
+                .iter()
+                .any(|backend| backends.contains(&backend.id))
+            {
+                in_use.extend(core.pool(service.id).unwrap_or_default().endpoints_in_use());
             }
-            let in_use = core.pool(service.id).unwrap_or_default().backends_in_use();
-            for backend in &service.backends {
-                if let Some(silence) = self.silences.get_mut(&backend.id)
-                    && (has_lost_vip || !in_use.contains(&backend.id))
-                {
-                    silence.streak = None;
-                }
+        }
+        for (endpoint, silence) in &mut self.silences {
+            if has_lost_vip || !in_use.contains(endpoint) {
+                silence.period = None;
             }
         }
     }
@@ -104,57 +109,48 @@ impl TrafficWatch {
             .is_some_and(|(_, since)| *since <= time)
     }
 
-    fn has_streak_in(&self, service: &config::Service) -> bool {
-        let mut backends = service.backends.iter();
-        backends.any(|backend| self.streak(backend.id).is_some())
-    }
-
-    fn streak(&self, backend: BackendId) -> Option<Streak> {
-        self.silences.get(&backend)?.streak
-    }
-
-    pub(crate) fn is_silent(&self, backend: BackendId) -> bool {
-        self.streak(backend).is_some_and(|streak| {
-            streak.connections >= SILENT_CONNECTIONS
-                && streak.last.since(streak.first) >= SILENT_TIME
+    pub(crate) fn is_silent(&self, endpoint: EndpointId) -> bool {
+        let period = self
+            .silences
+            .get(&endpoint)
+            .and_then(|silence| silence.period);
+        period.is_some_and(|period| {
+            period.connections >= SILENT_CONNECTIONS
+                && period.last.since(period.first) >= SILENT_TIME
         })
     }
 }
 
-/// A backend's counters at the last update, and its current streak of unanswered connections.
+/// An address's streak of unanswered connections at the last update, and the part that counts.
 #[derive(Debug, Default)]
 struct Silence {
-    bytes_sent: u64,
-    unanswered: u64,
-    streak: Option<Streak>,
+    streak: Streak,
+    period: Option<Period>,
 }
 
-/// A streak of connections that have ended without a reply since the backend last sent a byte.
+/// A number of unanswered connections, with the times of the first and the last one.
 #[derive(Debug, Clone, Copy)]
-struct Streak {
+struct Period {
     connections: u64,
     first: Time,
     last: Time,
 }
 
 impl Silence {
-    fn update(&mut self, counted: &BackendCounters, now: Time) {
-        let connections = counted.unanswered.saturating_sub(self.unanswered);
-        if counted.bytes.sent != self.bytes_sent {
-            // The backend has sent data, which ends its streak of unanswered connections. If some
-            // also ended unanswered since the last update, the order is unknown, and the data
-            // counts as later.
-            self.streak = None;
-        } else if connections > 0 {
-            let streak = self.streak.get_or_insert(Streak {
+    fn update(&mut self, streak: Streak, now: Time) {
+        if streak.number != self.streak.number {
+            *self = Self::default();
+        }
+        let connections = streak.connections.saturating_sub(self.streak.connections);
+        if connections > 0 {
+            let period = self.period.get_or_insert(Period {
                 connections: 0,
                 first: now,
                 last: now,
             });
-            streak.connections += connections;
-            streak.last = now;
+            period.connections += connections;
+            period.last = now;
         }
-        self.bytes_sent = counted.bytes.sent;
-        self.unanswered = counted.unanswered;
+        self.streak = streak;
     }
 }

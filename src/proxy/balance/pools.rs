@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{cycle, hash};
+use crate::counters::streak::Streaks;
 use crate::limits::load::{BackendPermit, Load};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
@@ -47,6 +48,7 @@ pub(crate) struct PoolTable {
     has_limits: bool,
     /// A later table has a higher version.
     pub(crate) version: u64,
+    pub(crate) streaks: Streaks,
 }
 
 #[derive(Debug, Default)]
@@ -97,13 +99,14 @@ pub(crate) enum Demand {
 }
 
 impl PoolTable {
-    pub(crate) fn new(pools: Vec<BalancedPool>, version: u64) -> Self {
+    pub(crate) fn new(pools: Vec<BalancedPool>, streaks: Streaks, version: u64) -> Self {
         let mut targets = pools.iter().flat_map(|service| &service.targets);
         let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
         Self {
             services: pools,
             has_limits,
             version,
+            streaks,
         }
     }
 

@@ -141,7 +141,11 @@ mod tests {
     }
 
     fn table(pool: Pool) -> PoolTable {
-        PoolTable::new(vec![BalancedPool::new(pool, |_| Arc::default())], 1)
+        PoolTable::new(
+            vec![BalancedPool::new(pool, |_| Arc::default())],
+            [].into(),
+            1,
+        )
     }
 
     /// The order in which a connection tries the backends when every attempt fails.

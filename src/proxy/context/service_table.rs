@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
+use crate::counters::streak::Streaks;
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::Load;
 use crate::limits::queue::Queue;
@@ -25,6 +26,8 @@ pub(crate) struct ServiceTable {
     sources: Vec<Arc<SourceCounts>>,
     /// The open connections to each address of a backend, also to removed ones.
     loads: BTreeMap<EndpointId, Arc<Load>>,
+    /// One entry for each of the `loads`.
+    pub(crate) streaks: Streaks,
     /// Since when each service has had neither a usable nor an unchecked backend.
     unserved_since: Vec<Option<Time>>,
     pools_version: u64,
@@ -117,10 +120,11 @@ impl ServiceTable {
             balanced.push(pool);
         }
         self.pools_version += 1;
-        PoolTable::new(balanced, self.pools_version)
+        PoolTable::new(balanced, self.streaks.clone(), self.pools_version)
     }
 
     fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
+        self.streaks.entry(target.endpoint()).or_default();
         Arc::clone(self.loads.entry(target.endpoint()).or_default())
     }
 
@@ -128,6 +132,8 @@ impl ServiceTable {
     /// change without end.
     fn remove_unused_loads(&mut self) {
         self.loads.retain(|_, load| Arc::strong_count(load) > 1);
+        self.streaks
+            .retain(|endpoint, _| self.loads.contains_key(endpoint));
     }
 
     /// Ids of all services, ordered by [`ServiceIndex`].

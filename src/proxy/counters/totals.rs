@@ -7,10 +7,11 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use super::by_variant::Counts;
+use super::streak::Streak;
 use crate::model::ending::Ending;
 use crate::model::record::Bytes;
 use crate::model::report::{ConnectFailure, Rejection};
-use chinthe_core::{BackendId, ServiceId};
+use chinthe_core::{BackendId, EndpointId, ServiceId};
 
 /// All counters since the start of the process, summed over the workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,6 +20,8 @@ pub struct Counters {
     pub services: BTreeMap<ServiceId, ServiceCounters>,
     /// The backends of the current plan.
     pub backends: BTreeMap<BackendId, BackendCounters>,
+    /// The addresses of backends that have not replied to their last clients.
+    pub streaks: BTreeMap<EndpointId, Streak>,
     /// Number of workers.
     pub workers: u64,
     /// How many connections may be open at once, over all workers.

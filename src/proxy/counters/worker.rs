@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
+use super::streak::SharedStreak;
 use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
     FIRST_BYTE_BOUNDS, Histogram, ServiceCounters,
 };
 use crate::limits::load::Load;
-use crate::model::ending::{Ending, Reply};
+use crate::model::ending::Ending;
 use crate::model::plan::{ServiceIndex, ServicePlan};
 use crate::model::report::{ConnectFailure, Rejection};
 use chinthe_core::{BackendId, EndpointId, ServiceId};
@@ -65,6 +66,14 @@ pub(crate) struct TargetCounters {
     pub(crate) backend: Arc<WorkerBackendCounters>,
     /// The open connections over all workers.
     pub(crate) load: Arc<Load>,
+    pub(crate) streak: Arc<SharedStreak>,
+}
+
+impl TargetCounters {
+    pub(crate) fn count_unanswered(&self) {
+        self.backend.unanswered.add(1);
+        self.streak.add_one();
+    }
 }
 
 impl WorkerCounters {
@@ -182,9 +191,8 @@ impl WorkerBackendCounters {
         self.connect_failures[failure as usize].add(1);
     }
 
-    pub(crate) fn count_ending(&self, ending: Ending, reply: Reply) {
+    pub(crate) fn count_ending(&self, ending: Ending) {
         self.endings[ending as usize].add(1);
-        self.unanswered.add((reply == Reply::Awaited).into());
     }
 
     pub(crate) fn count_first_byte(&self, waited: Duration) {

@@ -59,11 +59,10 @@ impl Relay {
     /// Returns the state of the reply after these bytes, and counts its change.
     pub(crate) fn count_reply(&self, before: Reply, bytes: Bytes) -> Reply {
         let after = before.after(bytes, self.upload.is_ending());
-        let unanswered = &self.counters.backend.unanswered;
         match (before == Reply::Missed, after == Reply::Missed) {
-            (false, true) => unanswered.add(1),
+            (false, true) => self.counters.count_unanswered(),
             // Some clients end their stream after the request, and then wait for the reply.
-            (true, false) => unanswered.subtract_one(),
+            (true, false) => self.counters.backend.unanswered.subtract_one(),
             _ => {}
         }
         after
@@ -103,7 +102,10 @@ impl Relay {
         if up.is_active || down.is_active {
             self.last_activity = context.now;
             self.counters.backend.received.add(up.written);
-            self.counters.backend.sent.add(down.written);
+            if down.written > 0 {
+                self.counters.backend.sent.add(down.written);
+                self.counters.streak.end();
+            }
         }
         let outcome = if self.upload.is_done() && self.download.is_done() {
             Outcome::Close(CloseReason::Closed)
@@ -178,7 +180,10 @@ impl Relay {
 
     /// Closes both sides. A reset is passed on.
     pub(crate) fn close(self, client: Side, ending: Ending, reply: Reply) {
-        self.counters.backend.count_ending(ending, reply);
+        self.counters.backend.count_ending(ending);
+        if reply == Reply::Awaited {
+            self.counters.count_unanswered();
+        }
         self.counters.backend.active.subtract_one();
         self.counters.load.remove_one();
         match (client.is_reset, self.backend.is_reset) {

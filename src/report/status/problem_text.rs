@@ -506,9 +506,12 @@ impl Problem {
                     &hint,
                 )
             }
-            Self::BackendSilent { backend } => of_node(
+            Self::BackendSilent { backend, only_at } => of_node(
                 &backend.to_string(),
-                format!("`{backend}` has sent no reply to the last 10 clients of `{node}`"),
+                format!(
+                    "`{backend}`{} has sent no reply to the last 10 clients of `{node}`",
+                    list(" at ", only_at, ", ")
+                ),
                 &format!(
                     "look at the backend and its log; `chinthe drain {backend}` takes it out, and a `check` that sends a request does that by itself; \
                           port scanners can cause this if there are no other clients; for a protocol without replies, set `replies = false`"

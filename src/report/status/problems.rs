@@ -366,7 +366,7 @@ problems! {
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: String, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
         "A service or a node has as many connections as it may have.";
-    BackendSilent(backend: BackendName) "backend_silent" Degraded Node after 0 s:
+    BackendSilent(backend: BackendName, only_at: Option<SocketAddr>) "backend_silent" Degraded Node after 0 s:
         "Ten clients in a row, over at least 10 s, have sent something to a backend, and have got no byte from it.";
     NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Node after 0 s:
         "A command of `notify` has failed for the present state of its VIP, and has not succeeded since.";

@@ -249,14 +249,17 @@ impl Pair {
     /// Simulates traffic for `seconds`. In each second the backend leaves `unanswered` connections
     /// without a reply, and sends `bytes`.
     fn relay(&mut self, backend: &str, seconds: u64, unanswered: u64, bytes: u64) {
+        let id = backend_id("myweb", backend);
+        let mut backends = self.own.core.services()[0].backends().iter();
+        let backend = backends.find(|backend| backend.id() == id).unwrap();
+        let endpoint = (backend.endpoints()[0].address().unwrap(), id);
         for _ in 0..seconds {
-            let counted = self
-                .counters
-                .backends
-                .entry(backend_id("myweb", backend))
-                .or_default();
-            counted.unanswered += unanswered;
-            counted.bytes.sent += bytes;
+            let streak = self.counters.streaks.entry(endpoint).or_default();
+            streak.connections += unanswered;
+            if bytes > 0 {
+                streak.number += 1;
+                streak.connections = 0;
+            }
             self.run_for(1);
             let config = &self.own.node.config;
             self.traffic.update(config, &self.counters, self.own.now);
@@ -379,6 +382,20 @@ fn a_dead_server_behind_a_name_is_a_problem_and_a_new_one_or_a_replica_is_not() 
     pair.set("web1", OverrideValue::State(AdminState::Ready));
     pair.check_address("10.0.0.1:80", Some(&CheckFailure::Refused));
     assert_eq!(pair.kinds(), ["backend_down"]);
+}
+
+#[test]
+fn a_silent_server_behind_a_name_is_a_problem_while_the_other_one_replies() {
+    let mut pair = Pair::with_name();
+    pair.resolve(&["10.0.0.1:80", "10.0.0.2:80"]);
+    for address in ["10.0.0.1:80", "10.0.0.2:80"] {
+        pair.check_address(address, None);
+    }
+    pair.relay("web1", 12, 1, 0);
+    assert_eq!(
+        pair.messages(),
+        ["`myweb/web1` at 10.0.0.1:80 has sent no reply to the last 10 clients of `ha1`"]
+    );
 }
 
 #[test]

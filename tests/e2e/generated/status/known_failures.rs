@@ -18,12 +18,6 @@ use super::violation::Violation::{
 type Row = (&'static str, &'static [Violation], fn(&Plan) -> bool);
 
 const ROWS: &[Row] = &[
-    // Backends
-    (
-        "a silent server behind a name is not reported",
-        &[FaultNotInStatus],
-        |plan| plan.has_backend_name && plan.is_at(&[SomeBackends]) && !plan.fails_check(),
-    ),
     // Local programs, and full ones
     (
         "a failed path check of `local_ports` fires no alert",

@@ -1,0 +1,49 @@
+//! The connections that one address of a backend has left without a reply since its last byte.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+use chinthe_core::EndpointId;
+
+pub(crate) type Streaks = BTreeMap<EndpointId, Arc<SharedStreak>>;
+
+/// TCP connections in a row that have sent a server something, and have got no byte from it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Streak {
+    /// How many earlier streaks the server has ended by sending data on any connection.
+    pub number: u64,
+    /// The length of this streak.
+    pub connections: u64,
+}
+
+/// A [`Streak`] that all workers share. While the server replies, they only read it.
+#[derive(Debug, Default)]
+pub(crate) struct SharedStreak {
+    number: AtomicU64,
+    connections: AtomicU64,
+}
+
+impl SharedStreak {
+    pub(crate) fn add_one(&self) {
+        self.connections.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn end(&self) {
+        if self.connections.load(Relaxed) > 0 {
+            self.connections.store(0, Relaxed);
+            self.number.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// `None` if the streak is empty.
+    pub(crate) fn get(&self) -> Option<Streak> {
+        let connections = self.connections.load(Relaxed);
+        let number = self.number.load(Relaxed);
+        (connections > 0).then_some(Streak {
+            number,
+            connections,
+        })
+    }
+}
