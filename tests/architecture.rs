@@ -111,24 +111,34 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
 
 #[test]
 fn the_modules_of_the_node_import_only_from_earlier_ones() {
-    assert_imports_point_one_way(Path::new("src/node"));
+    assert_imports_point_one_way("src/node/lib.rs", "crate::");
 }
 
 #[test]
 fn the_modules_of_the_core_import_only_from_earlier_ones() {
-    assert_imports_point_one_way(Path::new("src/core"));
+    assert_imports_point_one_way("src/core/lib.rs", "crate::");
 }
 
 #[test]
 fn the_modules_of_the_proxy_import_only_from_earlier_ones() {
-    assert_imports_point_one_way(Path::new("src/proxy"));
+    assert_imports_point_one_way("src/proxy/lib.rs", "crate::");
 }
 
-/// The order of a crate's modules is that of its root file. Tests and links in comments don't count.
-fn assert_imports_point_one_way(directory: &Path) {
-    let root_file = directory.join("lib.rs");
-    let root = fs::read_to_string(&root_file).expect("the crate's root file");
-    let lines = root.lines().map(|line| line.trim_start_matches("pub "));
+#[test]
+fn the_modules_of_the_guard_import_only_from_earlier_ones() {
+    assert_imports_point_one_way("src/privileged/guard/mod.rs", "crate::guard::");
+}
+
+/// The order of the modules is that of their root file, and their paths begin with `prefix`. Tests
+/// and links in comments don't count.
+fn assert_imports_point_one_way(root_file: &str, prefix: &str) {
+    let root_file = Path::new(root_file);
+    let directory = root_file.parent().expect("a file in a directory");
+    let root = fs::read_to_string(root_file).expect("the root file");
+    let lines = root.lines().map(|line| {
+        line.trim_start_matches("pub ")
+            .trim_start_matches("pub(crate) ")
+    });
     let order: Vec<&str> = lines
         .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'))
         .collect();
@@ -137,7 +147,8 @@ fn assert_imports_point_one_way(directory: &Path) {
         if path == root_file || name.iter().any(|part| part == "tests") {
             continue;
         }
-        let module = name.iter().nth(2).expect("a path below the crate");
+        let name = name.strip_prefix(directory).expect("a path below the root");
+        let module = name.iter().next().expect("a path below the root");
         let rank = order
             .iter()
             .position(|known| module == *known)
@@ -145,20 +156,20 @@ fn assert_imports_point_one_way(directory: &Path) {
         let text = fs::read_to_string(&path).expect("source is UTF-8 text");
         let depth = name.iter().count() - usize::from(name.ends_with("mod"));
         assert!(
-            !(depth == 3 && text.contains("\nuse super::")),
+            !(depth == 1 && text.contains("\nuse super::")),
             "{} imports from the root file",
             path.display()
         );
         let code = text.lines().take_while(|line| *line != "mod tests {");
         let code = code.filter(|line| !line.trim_start().starts_with("//"));
-        for rest in code.flat_map(|line| line.split("crate::").skip(1)) {
+        for rest in code.flat_map(|line| line.split(prefix).skip(1)) {
             let used = rest
                 .split(|c: char| !c.is_alphanumeric() && c != '_')
                 .next()
                 .unwrap_or_default();
             assert!(
                 order[..=rank].contains(&used),
-                "{} imports `crate::{used}`",
+                "{} imports `{prefix}{used}`",
                 path.display()
             );
         }

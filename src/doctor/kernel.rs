@@ -13,7 +13,7 @@ use super::{Case, Finding};
 use chinthe_config::Forward;
 use chinthe_config::interface_setting;
 use chinthe_node::KernelFeature;
-use chinthe_privileged::guard::clock::DRIVER_PRIORITY;
+use chinthe_privileged::clock::DRIVER_PRIORITY;
 use chinthe_report::status::Fence;
 
 /// With fewer file descriptors, fewer than 2000 clients can be connected.

@@ -21,7 +21,7 @@ use super::{Case, Finding};
 use chinthe_config::{Endpoint, Secret};
 use chinthe_core::{Advertisement, Incarnation, MemberState, Message};
 use chinthe_peers::PORT;
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_report::status::{self, Problem};
 use chinthe_wire::seal::{Channel, Envelope, Keyring, MAX_DATAGRAM, Opened, Reject, Route};
 use chinthe_wire::{member_id, message, random};

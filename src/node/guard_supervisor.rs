@@ -20,7 +20,8 @@ use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Incarnation, Input, Mac, Members, Time, VipId, VipInstance};
-use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareOwner, clock};
+use chinthe_privileged::clock;
+use chinthe_privileged::guard::{Guard, GuardConfig, GuardError, Order, SpareOwner};
 use chinthe_privileged::launcher::{Launcher, Role};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::{Event, Metrics};

@@ -2,6 +2,7 @@
 //!
 //! This crate depends on no HTTP, TLS or gossip; `tests/architecture.rs` checks that.
 
+pub mod clock;
 pub mod forwarding;
 pub mod guard;
 pub mod launcher;

@@ -5,7 +5,7 @@ use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-use crate::guard::ring;
+use crate::guard::firewall::ring;
 pub use crate::netlink::forward_rules::published_ports;
 use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;

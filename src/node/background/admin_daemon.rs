@@ -13,7 +13,7 @@ use crate::report::observer::Observer;
 use crate::report::snapshot::overrides;
 use crate::upgrade::{Requester, StartReason, read_list};
 use chinthe_core::Core;
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::OpenConnection;
 use chinthe_report::admin::{

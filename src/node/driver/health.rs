@@ -15,7 +15,7 @@ use chinthe_health::{
     AgentReport, Commands, HealthCheckResult, HealthChecks, LookupResult, NotifyFailure,
     StateChange,
 };
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;

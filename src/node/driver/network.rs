@@ -25,7 +25,7 @@ use chinthe_core::{
 };
 use chinthe_peers::gossip::{self, Gossip};
 use chinthe_peers::{self as peers, Peers, Received};
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::message;
 use chinthe_wire::seal::{Channel, Keyring, SavedEnvelope};

@@ -20,7 +20,7 @@ use crate::upgrade::{
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::{Cause, SavedState, VipId};
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_proxy::Forwarded;

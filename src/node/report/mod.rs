@@ -39,7 +39,7 @@ use chinthe_core::{
     AdminState, Backend, BackendId, Claimant, Core, Override, Service, Time, Verdict,
     VerdictChange, VipId, VipInstance, VipState,
 };
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_proxy::{ConnectFailure, ProxyReport};
 use chinthe_report::admin::ReloadResult;
 use chinthe_report::status::{Problem, Summary};

@@ -18,7 +18,7 @@ use super::traffic::TrafficWatch;
 use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys;
 use chinthe_core::{Core, Time, Verdict};
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
 use chinthe_report::status::{BackendName, Problem, ProblemKind, ProblemText, Status, Summary};
 use chinthe_report::telemetry::Event;

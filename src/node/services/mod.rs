@@ -23,7 +23,7 @@ use crate::setup::listeners::{Listener, Opened};
 use crate::upgrade::OldDaemons;
 use chinthe_config::{Forward, Transport};
 use chinthe_core::{Core, Input, Time, VipId};
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{ConnectionCount, Plan, Proxy};
 use chinthe_report::status::Problem;

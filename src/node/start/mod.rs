@@ -36,7 +36,7 @@ use chinthe_config::{self as config, Config, Failure};
 use chinthe_core::round::Round;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::Gossip;
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_privileged::launcher::{self, Launcher};

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets, failure};
 use chinthe_config::{ErrorReport, Transport};
 use chinthe_core::Time;
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::ReloadResult;
 use chinthe_report::telemetry::VERSION;

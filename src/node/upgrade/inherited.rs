@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use super::{Link, Message, PREPARE_TIMEOUT, Predecessor, Purpose, Sockets};
 use crate::setup::listeners::{self, Listener, Opened};
 use chinthe_config::{self as config, Config, Failure, Transport};
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy as proxy;
 use chinthe_report::admin;

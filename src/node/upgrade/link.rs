@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Purpose;
 use crate::setup::validation::Running;
 use chinthe_core::{BackendId, EndpointId, ServiceId, Time};
-use chinthe_privileged::guard::clock;
+use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_for};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 use super::{Link, Message, Purpose, Sockets};
 use chinthe_config::Service;
 use chinthe_core::{BackendId, EndpointId, EndpointState, ServiceId, Time};
-use chinthe_privileged::guard::{Guard, clock};
+use chinthe_privileged::clock;
+use chinthe_privileged::guard::Guard;
 use chinthe_proxy::{Forwarded, OpenConnection, Pools, Proxy};
 
 /// While this many old daemons still have connections, a further upgrade is refused.

@@ -1,4 +1,4 @@
-//! The guard: a small child process that puts VIPs on the network and takes them off again.
+//! The guard: a child process that puts VIPs on the network and takes them off again.
 //!
 //! The daemon decides which VIPs this node holds, and does everything else without privileges. The
 //! guard uses `CAP_NET_ADMIN` (addresses, fence, resets) and `CAP_NET_RAW` (ARP, ND and ICMP
@@ -21,22 +21,40 @@
 //! * Both die or hang: no beacons leave this node any more, and so the fence in the kernel blocks
 //!   the VIPs after about the same time. The addresses also have a lifetime of a few seconds, the
 //!   *lease*. As no guard renews it, the kernel removes them.
+//!
+//! # Modules
+//!
+//! A module imports only from those above it in this table.
+//!
+//! | module | has |
+//! |---|---|
+//! | `protocol` | the daemon's orders |
+//! | `kernel` | netlink requests for interfaces, addresses and routes |
+//! | `reporter` | the reports to the daemon |
+//! | `interfaces` | the VIPs' interfaces, with their sockets for ARP, ND and ICMP |
+//! | `firewall` | the nftables tables: fence, ring, spreading and shared ports |
+//! | `addresses` | leases, routes and the tunnel |
+//! | `network` | announcements, probes and resignations |
+//! | `connections` | counts and resets of TCP connections |
+//! | `process` | the start and the loop |
 
-mod address;
-pub mod clock;
-mod echo;
-mod fence;
-mod filter;
-mod neighbours;
-mod own_packets;
-mod process;
 mod protocol;
-mod requests;
-pub(crate) mod ring;
-mod shared_ports;
-mod sockets;
-mod source_routing;
-mod spreading;
+
+mod kernel;
+
+mod reporter;
+
+mod interfaces;
+
+pub(crate) mod firewall;
+
+mod addresses;
+
+mod network;
+
+mod connections;
+
+mod process;
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -46,6 +64,7 @@ use std::time::{Duration, Instant};
 
 use rustix::thread::CapabilitySet;
 
+use crate::clock;
 use crate::launcher::channel::{Channel, Received};
 use crate::launcher::{Launcher, Role, run_as};
 use chinthe_core::guard::Report;

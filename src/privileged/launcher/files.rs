@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::guard::clock;
+use crate::clock;
 use chinthe_config::{self as config, Config, ErrorReport, LARGEST_FILE, Lint};
 
 /// The launcher stores at most this many versions of the configuration files that no daemon has

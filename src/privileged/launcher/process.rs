@@ -27,7 +27,7 @@ use super::privileges::helper_ids;
 use super::program::{CHILDREN, DECOYS, FILES, Program, block_signals, installed_path};
 use super::scope::Scope;
 use super::{Reply, Request, Role, Signals, ignore, log};
-use crate::guard::ring::decoy_address;
+use crate::guard::firewall::ring::decoy_address;
 use crate::netlink::Version;
 use chinthe_wire::vrrp;
 

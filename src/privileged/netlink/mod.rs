@@ -9,6 +9,7 @@ mod attributes;
 pub(crate) mod drops;
 pub(crate) mod forward_rules;
 pub(crate) mod nf_tables;
+pub(crate) mod requests;
 pub(crate) mod rule;
 pub(crate) mod uapi;
 mod version;

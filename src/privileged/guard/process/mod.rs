@@ -4,21 +4,7 @@
 //! One loop does everything, always in this order: carry out the daemon's orders, read what other
 //! machines have sent, do what is due, and undo the changes of other programs.
 
-mod connections;
-mod direct_requests;
-mod firewall;
-mod foreign;
-mod interfaces;
-mod leases;
-mod network;
-mod reachability;
-mod reporter;
-mod routing;
-mod spreading;
 mod start;
-mod tables;
-mod tunnel;
-mod waiting_clients;
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,29 +13,27 @@ use std::time::Duration;
 use futures_util::{Stream, StreamExt};
 use tokio::io::unix::AsyncFd;
 
+use crate::clock::now;
+use crate::guard::addresses::foreign::ForeignAddresses;
+use crate::guard::addresses::leases::Leases;
+use crate::guard::addresses::routing::Routing;
+use crate::guard::addresses::tunnel::Tunnel;
+use crate::guard::connections::waiting_clients::WaitingClients;
+use crate::guard::connections::{self, Connections};
+use crate::guard::firewall::Firewall;
+use crate::guard::firewall::fence::Table;
+use crate::guard::firewall::spreading::Spreading;
+use crate::guard::firewall::tables::Tables;
+use crate::guard::interfaces::Interfaces;
+use crate::guard::kernel::InterfaceEvent;
+use crate::guard::network::direct_requests::DirectRequests;
+use crate::guard::network::reachability::ReachabilityWatch;
+use crate::guard::network::{self, Peers};
+use crate::guard::protocol::Order;
+use crate::guard::reporter::Reporter;
 use crate::launcher::channel::{Channel, Received};
 use crate::netlink::drops;
 use chinthe_core::guard::{Guard, GuardAction, GuardEvent, Report};
-
-use super::address::InterfaceEvent;
-use super::clock::now;
-use super::fence::Table;
-use super::protocol::Order;
-
-use self::connections::Connections;
-use self::direct_requests::DirectRequests;
-use self::firewall::Firewall;
-use self::foreign::ForeignAddresses;
-use self::interfaces::Interfaces;
-use self::leases::Leases;
-use self::network::Peers;
-use self::reachability::ReachabilityWatch;
-use self::reporter::Reporter;
-use self::routing::Routing;
-use self::spreading::Spreading;
-use self::tables::Tables;
-use self::tunnel::Tunnel;
-use self::waiting_clients::WaitingClients;
 
 pub(super) use self::start::main;
 
@@ -418,14 +402,4 @@ impl GuardProcess {
         }
         self.interfaces.report_links();
     }
-}
-
-/// Waits for the result of a task, and then forgets the task. Never returns if there is none.
-async fn task_result<T>(task: &mut Option<tokio::task::JoinHandle<T>>) -> T {
-    let Some(running) = task else {
-        return std::future::pending().await;
-    };
-    let result = running.await;
-    *task = None;
-    result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

@@ -11,10 +11,10 @@ use super::{
     Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases,
     Peers, ReachabilityWatch, Reporter, Routing, Spreading, Tables, Tunnel, WaitingClients,
 };
-use crate::guard::address::Kernel;
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::firewall::{own_packets, shared_ports};
+use crate::guard::kernel::Kernel;
 use crate::guard::protocol::{GuardConfig, Order};
-use crate::guard::{own_packets, shared_ports};
 use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use crate::netlink::adopt_socket;

@@ -3,7 +3,7 @@
 //!
 //! A hash of the client's address and port selects a bucket, and each bucket belongs to a node. All
 //! nodes have the same buckets and the rules, so a takeover changes nothing here. A packet that was
-//! spread has a TTL of the [ring](super::ring), and no node spreads it again.
+//! spread has a TTL of the [ring](crate::guard::firewall::ring), and no node spreads it again.
 //!
 //! The rules also send the datagrams of the [`spread_check`] back, and record those that come back.
 //! Each VIP needs that check, because a planned move relies on it.
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::ring::{TTL_RANGE, first_ttl};
+use crate::guard::firewall::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
     Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, pair,
 };

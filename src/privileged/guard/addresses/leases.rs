@@ -4,18 +4,19 @@ use std::net::IpAddr;
 
 use tokio::task::JoinHandle;
 
-use super::interfaces::{Interfaces, Update};
-use super::reporter::{KernelError, Reporter};
-use crate::guard::address::tunnel::{self, ANCHOR};
-use crate::guard::address::{ANY_ROUTE, Batch, LOOPBACK, Refusals, Routes};
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::firewall::ring::next_hop;
+use crate::guard::interfaces::{Interfaces, Update};
+use crate::guard::kernel::tunnel::{self, ANCHOR};
+use crate::guard::kernel::{ANY_ROUTE, Batch, LOOPBACK, Refusals, Routes};
 use crate::guard::protocol::GuardConfig;
-use crate::guard::ring::next_hop;
+use crate::guard::reporter::{KernelError, Reporter};
+use crate::netlink::requests::task_result;
 use chinthe_core::Mac;
 use chinthe_core::guard::{Guard, GuardEvent, Part, Report};
 
 /// Adds, renews and removes addresses, and passes the results to the guard.
-pub(super) struct Leases {
+pub(crate) struct Leases {
     reporter: Reporter,
     /// The lease of each VIP, in the order of the guard's VIPs.
     vips: Vec<Lease>,
@@ -40,7 +41,7 @@ struct Lease {
 }
 
 impl Leases {
-    pub(super) fn new(config: &GuardConfig, reporter: Reporter) -> Self {
+    pub(crate) fn new(config: &GuardConfig, reporter: Reporter) -> Self {
         Self {
             reporter,
             vips: vec![Lease::default(); config.vips.len()],
@@ -54,11 +55,11 @@ impl Leases {
         }
     }
 
-    pub(super) fn addresses(&self, vip: usize) -> &[IpAddr] {
+    pub(crate) fn addresses(&self, vip: usize) -> &[IpAddr] {
         &self.vips[vip].addresses
     }
 
-    pub(super) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard, interfaces).await;
         // Wait until the last new IPv6 address has its local route. If the VIP were announced
@@ -72,7 +73,7 @@ impl Leases {
     }
 
     /// Starts to renew the leases of these VIPs. The guard's loop continues while the kernel works.
-    pub(super) fn renew(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) fn renew(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         if vips.is_empty() {
             self.report_route(None);
         } else {
@@ -83,8 +84,8 @@ impl Leases {
 
     /// Waits for the running renewal of the leases, and reports its result. Never returns if none
     /// is running.
-    pub(super) async fn await_renewal(&mut self, guard: &mut Guard) {
-        let mut refused = super::task_result(&mut self.renewal).await;
+    pub(crate) async fn await_renewal(&mut self, guard: &mut Guard) {
+        let mut refused = task_result(&mut self.renewal).await;
         self.report_route(refused.remove(&ANY_ROUTE).map(|error| error.to_string()));
         self.reporter
             .refused_addresses("renew the lease of", &refused);
@@ -158,7 +159,7 @@ impl Leases {
         batch
     }
 
-    pub(super) async fn remove(&self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) async fn remove(&self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
         let mut batch = Batch::default();
         for vip in vips {
             self.routes
@@ -180,7 +181,7 @@ impl Leases {
         self.apply("remove", batch, guard, interfaces).await;
     }
 
-    pub(super) async fn remove_from_loopback(
+    pub(crate) async fn remove_from_loopback(
         &self,
         vips: &[usize],
         guard: &mut Guard,
@@ -216,7 +217,7 @@ impl Leases {
 
     /// Removes what an earlier guard has left behind: the addresses and routes of `vips`, addresses
     /// on `lo` of VIPs that no longer drain, and former addresses.
-    pub(super) async fn remove_stale_addresses(
+    pub(crate) async fn remove_stale_addresses(
         &self,
         vips: &[usize],
         guard: &mut Guard,
@@ -297,7 +298,7 @@ impl Leases {
 
     /// Checks the held VIPs after their interface `at` has changed, and tells the guard if
     /// addresses are missing or have to move.
-    pub(super) async fn follow_interface(
+    pub(crate) async fn follow_interface(
         &self,
         at: usize,
         update: &Update,

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Range;
 
-use super::address::{LOOPBACK, MAIN_TABLE, Route, Tables, subnet};
+use crate::guard::kernel::{LOOPBACK, MAIN_TABLE, Route, Tables, subnet};
 
 /// The base for the numbers of the source routing tables. A daemon's tables begin at this plus its
 /// instance number times [`TABLES_PER_INSTANCE`].
@@ -37,7 +37,7 @@ type Network = (IpAddr, u8);
 /// A route or a rule of the source routing. The variants are ordered so that sorted entries can be
 /// added one after the other: link routes, routes through gateways, then rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Entry {
+pub(crate) enum Entry {
     Route {
         path: Path,
         table: u32,
@@ -51,7 +51,7 @@ pub(super) enum Entry {
 
 /// Where a route leads. Interfaces are given by their index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Path {
+pub(crate) enum Path {
     Link(u32),
     Gateway(u32, IpAddr),
     /// A `throw` route: the lookup leaves this table and continues in the main table.
@@ -59,13 +59,13 @@ pub(super) enum Path {
 }
 
 /// The numbers of the routing tables of one daemon in a network namespace.
-pub(super) fn table_numbers(instance: u8) -> Range<u32> {
+pub(crate) fn table_numbers(instance: u8) -> Range<u32> {
     let first = FIRST_TABLE + u32::from(instance) * TABLES_PER_INSTANCE;
     first..first + TABLES_PER_INSTANCE
 }
 
 /// The source routing entries that the kernel has now in the routing tables with these numbers.
-pub(super) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
+pub(crate) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> {
     let routes = kernel
         .routes
         .iter()
@@ -93,7 +93,7 @@ pub(super) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> 
 
 /// The source routing entries that the addresses `vips` on an interface need. There are none unless
 /// a VIP's subnet is also on another interface.
-pub(super) fn needed(
+pub(crate) fn needed(
     kernel: &Tables,
     interface: u32,
     vips: &[IpAddr],

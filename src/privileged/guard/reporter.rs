@@ -3,19 +3,19 @@
 use std::io;
 use std::rc::Rc;
 
-use crate::guard::address::Refusals;
+use crate::guard::kernel::Refusals;
 use crate::launcher::channel::Channel;
 use chinthe_core::guard::{Part, Report};
 use chinthe_core::timing::GUARD_HEARTBEAT;
 
 /// A request that the kernel has refused.
-pub(super) struct KernelError {
-    pub(super) action: &'static str,
-    pub(super) error: io::Error,
+pub(crate) struct KernelError {
+    pub(crate) action: &'static str,
+    pub(crate) error: io::Error,
 }
 
 impl KernelError {
-    pub(super) fn during(action: &'static str) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn during(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |error| Self { action, error }
     }
 }
@@ -23,26 +23,26 @@ impl KernelError {
 /// Sends the guard's reports to the daemon. All clones share one queue, so the reports stay in
 /// order.
 #[derive(Clone)]
-pub(super) struct Reporter(pub(super) Rc<Channel>);
+pub(crate) struct Reporter(pub(crate) Rc<Channel>);
 
 impl Reporter {
     /// Adds a report to those that [`send`](Self::send) sends.
-    pub(super) fn add(&self, report: &Report) {
+    pub(crate) fn add(&self, report: &Report) {
         // This fails if the daemon is dead, or hangs and has left too many reports unread. In both
         // cases its holds expire, so the error needs no handling.
         let _ = self.0.add(report);
     }
 
-    pub(super) fn send(&self) {
+    pub(crate) fn send(&self) {
         let _ = self.0.flush();
     }
 
-    pub(super) fn trouble(&self, text: String) {
+    pub(crate) fn trouble(&self, text: String) {
         self.add(&Report::Trouble { text });
     }
 
     /// Reports the first address that the kernel has refused, if there is one.
-    pub(super) fn refused_addresses(&self, action: &str, refused: &Refusals) {
+    pub(crate) fn refused_addresses(&self, action: &str, refused: &Refusals) {
         if let Some((address, error)) = refused.first_key_value() {
             self.trouble(format!(
                 "can't {action} {address}{}: {error}",
@@ -52,7 +52,7 @@ impl Reporter {
     }
 
     /// Reports whether the kernel has refused the rules for a `purpose`.
-    pub(super) fn rejected(&self, part: Part, purpose: &str, error: Option<io::Error>) {
+    pub(crate) fn rejected(&self, part: Part, purpose: &str, error: Option<io::Error>) {
         let reason = error.map(|error| match error.kind() {
             // `EPERM` can't mean a missing `CAP_NET_ADMIN`, because the guard would not have
             // started without it.
@@ -63,7 +63,7 @@ impl Reporter {
     }
 
     /// Reports that the guard can't work on this machine.
-    pub(super) fn refuse(&self, KernelError { action, error }: &KernelError) {
+    pub(crate) fn refuse(&self, KernelError { action, error }: &KernelError) {
         let hint = if error.kind() == io::ErrorKind::PermissionDenied {
             "run it as root, or with the capabilities CAP_NET_ADMIN and CAP_NET_RAW (systemd: AmbientCapabilities=)"
         } else {
@@ -78,7 +78,7 @@ impl Reporter {
 
     /// Awaits a request to the kernel. Meanwhile it sends heartbeats, so that the daemon doesn't
     /// take the guard for hung.
-    pub(super) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn wait_for<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             self.send();
@@ -93,7 +93,7 @@ impl Reporter {
 
 /// The text " and N more" for a message that names only the first of `count` addresses. Empty for a
 /// single one.
-pub(super) fn and_more(count: usize) -> String {
+pub(crate) fn and_more(count: usize) -> String {
     if count > 1 {
         format!(" and {} more", count - 1)
     } else {

@@ -8,13 +8,13 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::interfaces::Interfaces;
-use super::reporter::Reporter;
-use super::tables::Tables;
-use crate::guard::address::tunnel::{self, tunnel_mac};
-use crate::guard::address::{Batch, Kernel};
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::firewall::tables::Tables;
+use crate::guard::interfaces::Interfaces;
+use crate::guard::kernel::tunnel::{self, tunnel_mac};
+use crate::guard::kernel::{Batch, Kernel};
 use crate::guard::protocol::GuardConfig;
+use crate::guard::reporter::Reporter;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Version, octets, request};
@@ -36,7 +36,7 @@ const PROBE_TYPES: [u8; 3] = [129, 135, 136];
 const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 
 /// Maintains the VXLAN tunnel between the nodes. It exists only if a VIP has `announce = "route"`.
-pub(super) struct Tunnel {
+pub(crate) struct Tunnel {
     reporter: Reporter,
     /// The socket for the spare table, which protects the tunnel during a reload of the firewall.
     spare_owner: Option<Arc<OwnedFd>>,
@@ -48,13 +48,13 @@ pub(super) struct Tunnel {
     /// The index of the tunnel interface, and the peers that were added to it.
     installed: (u32, BTreeSet<IpAddr>),
     /// When to try again after the kernel has refused a change of the tunnel.
-    pub(super) retry_at: Option<Time>,
+    pub(crate) retry_at: Option<Time>,
 }
 
 impl Tunnel {
     /// Creates the tunnel interface if it is needed and missing, or removes one that the
     /// configuration no longer needs.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         config: &GuardConfig,
         kernel: &Kernel,
         tables: &mut Tables,
@@ -97,7 +97,7 @@ impl Tunnel {
         tunnel
     }
 
-    pub(super) fn set_peers(
+    pub(crate) fn set_peers(
         &mut self,
         node: IpAddr,
         peers: impl Iterator<Item = IpAddr>,
@@ -115,7 +115,7 @@ impl Tunnel {
 
     /// Recreates the tunnel interface or brings it up if necessary, and updates its peers. Returns
     /// whether the interface has changed.
-    pub(super) async fn maintain(&mut self, interfaces: &Interfaces, tables: &mut Tables) -> bool {
+    pub(crate) async fn maintain(&mut self, interfaces: &Interfaces, tables: &mut Tables) -> bool {
         if self.vips.is_empty() || self.retry_at.is_some_and(|at| now() < at) {
             return false;
         }
@@ -157,7 +157,7 @@ impl Tunnel {
             && !link.up
     }
 
-    pub(super) async fn remove(&self, kernel: &Kernel) {
+    pub(crate) async fn remove(&self, kernel: &Kernel) {
         if !self.vips.is_empty() {
             let mut batch = Batch::default();
             tunnel::remove(&mut batch);

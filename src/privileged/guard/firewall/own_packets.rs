@@ -22,7 +22,7 @@ const LIFETIME: Duration = Duration::from_secs(600);
 
 /// Builds the nftables table that detects SNAT of the messages between the nodes, and then exempts
 /// them from conntrack.
-pub(super) fn table(name: &TableName) -> Batch {
+pub(crate) fn table(name: &TableName) -> Batch {
     let mut batch = Batch::rewrite(
         Family::Inet,
         name,

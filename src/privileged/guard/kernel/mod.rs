@@ -11,8 +11,9 @@
 
 mod batch;
 mod routes;
+pub(super) mod source_routing;
 mod tables;
-pub(super) mod tunnel;
+pub(crate) mod tunnel;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,20 +37,20 @@ use rtnetlink::packet_route::neighbour::{
 use rtnetlink::packet_route::route::{RouteMessage, RouteType};
 use rtnetlink::{MulticastGroup, RouteMessageBuilder};
 
-use super::requests::Requests;
 use crate::netlink;
+use crate::netlink::requests::Requests;
 use chinthe_core::Mac;
 use chinthe_core::timing::SLOWEST;
 
-pub(super) use self::batch::{Batch, subnet};
-pub(super) use self::routes::{ANY_ROUTE, Routes};
-pub(super) use self::tables::{MAIN_TABLE, Route, Tables};
+pub(crate) use self::batch::{Batch, subnet};
+pub(crate) use self::routes::{ANY_ROUTE, Routes};
+pub(crate) use self::tables::{MAIN_TABLE, Route, Tables};
 
 /// The longest lifetime that any guard gives to an address, in seconds. It tells a VIP's lease from
 /// other addresses.
 const LONGEST_LEASE_SECONDS: u32 = SLOWEST.lease().as_secs() as u32;
 /// The interface index of `lo`.
-pub(super) const LOOPBACK: u32 = 1;
+pub(crate) const LOOPBACK: u32 = 1;
 /// The protocol number of the addresses and routes. It marks them as added by this program.
 const PROTOCOL: u8 = 0xc7;
 
@@ -59,11 +60,11 @@ const ROUTE_QUERIES: u32 = 25;
 const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
 
 /// The changes that the kernel has refused, by address.
-pub(super) type Refusals = BTreeMap<IpAddr, io::Error>;
+pub(crate) type Refusals = BTreeMap<IpAddr, io::Error>;
 
 /// The connection to the kernel. Interfaces are given by their index.
 #[derive(Clone)]
-pub(super) struct Kernel {
+pub(crate) struct Kernel {
     /// The thread for queries. It is separate from `requests`, so that a long dump doesn't delay
     /// the renewal of a lease.
     queries: Requests,
@@ -73,13 +74,13 @@ pub(super) struct Kernel {
 
 /// An address of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct InterfaceAddress {
-    pub(super) interface: u32,
-    pub(super) ip: IpAddr,
+pub(crate) struct InterfaceAddress {
+    pub(crate) interface: u32,
+    pub(crate) ip: IpAddr,
     /// The prefix length.
-    pub(super) prefix: u8,
+    pub(crate) prefix: u8,
     /// A guard has added the address, and renews it.
-    pub(super) is_lease: bool,
+    pub(crate) is_lease: bool,
     message: AddressMessage,
 }
 
@@ -95,12 +96,12 @@ impl InterfaceAddress {
     }
 
     /// Whether the prefix contains only this address, as it does for a VIP that a guard has added.
-    pub(super) fn is_single(&self) -> bool {
+    pub(crate) fn is_single(&self) -> bool {
         self.prefix == batch::host_prefix(self.ip)
     }
 
     /// Whether `other` is in the subnet of this address.
-    pub(super) fn has_in_subnet(&self, other: IpAddr) -> bool {
+    pub(crate) fn has_in_subnet(&self, other: IpAddr) -> bool {
         self.ip.is_ipv4() == other.is_ipv4()
             && batch::subnet(self.ip, self.prefix) == batch::subnet(other, self.prefix)
     }
@@ -108,16 +109,16 @@ impl InterfaceAddress {
 
 /// A machine on the network of an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Neighbour {
-    pub(super) interface: u32,
-    pub(super) address: IpAddr,
+pub(crate) struct Neighbour {
+    pub(crate) interface: u32,
+    pub(crate) address: IpAddr,
     /// The neighbour's MAC address. `None` if only its IP address is known.
-    pub(super) mac: Option<Mac>,
+    pub(crate) mac: Option<Mac>,
 }
 
 /// A netlink notification about an interface or its addresses. It can be outdated when it is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum InterfaceEvent {
+pub(crate) enum InterfaceEvent {
     /// An address of this interface was added or removed.
     Address {
         interface: u32,
@@ -134,24 +135,24 @@ pub(super) enum InterfaceEvent {
 /// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
-pub(super) struct Link {
-    pub(super) index: u32,
-    pub(super) name: String,
-    pub(super) mac: Mac,
+pub(crate) struct Link {
+    pub(crate) index: u32,
+    pub(crate) name: String,
+    pub(crate) mac: Mac,
     /// The interface is up and has a carrier.
-    pub(super) up: bool,
+    pub(crate) up: bool,
     /// The interface can have IPv6 addresses.
-    pub(super) has_ipv6: bool,
+    pub(crate) has_ipv6: bool,
     /// The fence has to cover this interface. False for the loopback interface and for ports of a
     /// bridge or a bond: the fence covers the bridge or bond itself.
-    pub(super) needs_fence: bool,
-    pub(super) is_bridge: bool,
+    pub(crate) needs_fence: bool,
+    pub(crate) is_bridge: bool,
 }
 
 impl Kernel {
     /// Opens the netlink sockets. Also returns the stream of changes of interfaces and addresses.
     /// Needs a tokio runtime.
-    pub(super) fn open() -> io::Result<(
+    pub(crate) fn open() -> io::Result<(
         Self,
         impl futures_util::Stream<Item = InterfaceEvent> + Unpin,
     )> {
@@ -183,7 +184,7 @@ impl Kernel {
     }
 
     /// The interface with this name.
-    pub(super) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
+    pub(crate) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.into()));
         match self
@@ -196,7 +197,7 @@ impl Kernel {
     }
 
     /// All interfaces.
-    pub(super) async fn links(&self) -> io::Result<Vec<Link>> {
+    pub(crate) async fn links(&self) -> io::Result<Vec<Link>> {
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
         Ok(self
             .query(request, NLM_F_DUMP)
@@ -208,7 +209,7 @@ impl Kernel {
 
     /// The usable addresses of an interface: those whose duplicate address detection is neither
     /// running nor has failed.
-    pub(super) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
+    pub(crate) async fn addresses(&self, interface: u32) -> io::Result<Vec<InterfaceAddress>> {
         let mut addresses = self.all_addresses().await?;
         let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
         addresses.retain(|address| {
@@ -218,7 +219,7 @@ impl Kernel {
     }
 
     /// The addresses of all interfaces.
-    pub(super) async fn all_addresses(&self) -> io::Result<Vec<InterfaceAddress>> {
+    pub(crate) async fn all_addresses(&self) -> io::Result<Vec<InterfaceAddress>> {
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
         Ok(self
             .query(request, NLM_F_DUMP)
@@ -230,13 +231,13 @@ impl Kernel {
 
     /// Applies a batch of address changes, and returns the errors by address. The first request is
     /// sent when the future is first polled.
-    pub(super) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
+    pub(crate) fn apply(&self, changes: Batch) -> impl Future<Output = Refusals> + use<> {
         changes.apply(self.requests.clone())
     }
 
     /// Waits until a new IPv6 address receives packets, but only for some milliseconds. The kernel
     /// adds its local route later than the address, in one queue for all addresses.
-    pub(super) async fn await_local_route(&self, address: Ipv6Addr) {
+    pub(crate) async fn await_local_route(&self, address: Ipv6Addr) {
         for _ in 0..ROUTE_QUERIES {
             let query = RouteMessageBuilder::<Ipv6Addr>::new()
                 .destination_prefix(address, 128)
@@ -261,7 +262,7 @@ impl Kernel {
     ///
     /// Otherwise the kernel would ask for such a neighbour only once a second, and queue all
     /// packets for it until then.
-    pub(super) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
+    pub(crate) async fn forget_unresolved(&self, interface: u32) -> io::Result<()> {
         let is_unresolved = |neighbour: &NeighbourMessage| {
             neighbour.header.ifindex == interface
                 && matches!(

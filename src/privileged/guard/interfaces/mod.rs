@@ -4,16 +4,20 @@
 //! The kernel's events only show that something may have changed. The guard then reads the
 //! interface's state and adapts to it, so a report that is late or lost does no harm.
 
+mod echo;
+mod filter;
+mod neighbours;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use super::reporter::{KernelError, Reporter, and_more};
-use crate::guard::address::{InterfaceAddress, InterfaceEvent, Kernel, Link};
-use crate::guard::clock::now;
-use crate::guard::echo::Echo;
-use crate::guard::neighbours::Neighbours;
+use self::echo::Echo;
+use self::neighbours::Neighbours;
+use crate::clock::now;
+use crate::guard::kernel::{InterfaceAddress, InterfaceEvent, Kernel, Link};
 use crate::guard::protocol::GuardConfig;
+use crate::guard::reporter::{KernelError, Reporter, and_more};
 use crate::netlink::rule::interface_name;
 use chinthe_config::TUNNEL;
 use chinthe_core::guard::{GuardVip, Report, VipReport};
@@ -32,13 +36,13 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 const ADDRESS_PAUSE: Duration = Duration::from_millis(200);
 
 /// A network interface that has VIPs.
-pub(super) struct Interface {
+pub(crate) struct Interface {
     /// The name in the configuration.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// The addresses of the VIPs on this interface.
-    pub(super) vips: Vec<IpAddr>,
+    pub(crate) vips: Vec<IpAddr>,
     /// `None` while there is no interface with this name.
-    pub(super) open: Option<OpenInterface>,
+    pub(crate) open: Option<OpenInterface>,
     /// Until this time the interface is unusable for IPv4 VIPs, unless it gets an IPv4 address of
     /// its own.
     waits_until: Time,
@@ -49,23 +53,23 @@ pub(super) struct Interface {
 }
 
 /// An interface that exists, with the guard's sockets.
-pub(super) struct OpenInterface {
-    pub(super) link: Link,
+pub(crate) struct OpenInterface {
+    pub(crate) link: Link,
     /// The interface's addresses except VIPs.
     own: Vec<InterfaceAddress>,
-    pub(super) neighbours: Neighbours,
-    pub(super) echo: Echo,
+    pub(crate) neighbours: Neighbours,
+    pub(crate) echo: Echo,
 }
 
 /// How an interface differs from its last state.
-pub(super) struct Update {
+pub(crate) struct Update {
     /// The index of the interface that had this name before the update.
-    pub(super) former_index: u32,
+    pub(crate) former_index: u32,
     /// The name now belongs to another interface, or the MAC address has changed.
-    pub(super) is_replaced: bool,
-    pub(super) comes_up: bool,
+    pub(crate) is_replaced: bool,
+    pub(crate) comes_up: bool,
     /// The interface's /32 and /128 addresses. Those of held VIPs have to be among them.
-    pub(super) present: Vec<IpAddr>,
+    pub(crate) present: Vec<IpAddr>,
 }
 
 /// Reads the interface with this name and its addresses. `None` and no addresses if it is missing.
@@ -114,13 +118,13 @@ impl Interface {
     }
 
     /// The interface index; 0 if the interface is missing. No real interface has the index 0.
-    pub(super) fn index(&self) -> u32 {
+    pub(crate) fn index(&self) -> u32 {
         self.open.as_ref().map_or(0, |open| open.link.index)
     }
 
     /// The interface's primary name, padded for nftables rules. The configuration may use an
     /// alternative name, which rules don't match.
-    pub(super) fn name_in_rules(&self) -> [u8; 16] {
+    pub(crate) fn name_in_rules(&self) -> [u8; 16] {
         interface_name(
             self.open
                 .as_ref()
@@ -129,7 +133,7 @@ impl Interface {
     }
 
     /// The MAC address; all zeros if the interface is missing.
-    pub(super) fn mac(&self) -> Mac {
+    pub(crate) fn mac(&self) -> Mac {
         self.open
             .as_ref()
             .map(|open| open.link.mac)
@@ -195,7 +199,7 @@ impl Interface {
 
     /// The sender address to put into ARP requests in place of a draining VIP: an own address of
     /// the same subnet, or else 0.0.0.0 (RFC 5227 section 1.1).
-    pub(super) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
+    pub(crate) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
         match self.own_address_beside(vip.into()) {
             Some(IpAddr::V4(address)) => address,
             Some(IpAddr::V6(_)) | None => Ipv4Addr::UNSPECIFIED,
@@ -203,7 +207,7 @@ impl Interface {
     }
 
     /// Whether an own address of the interface brings a route to the subnet of a VIP.
-    pub(super) fn reaches_subnet_of(&self, vip: IpAddr) -> bool {
+    pub(crate) fn reaches_subnet_of(&self, vip: IpAddr) -> bool {
         self.own_address_beside(vip).is_some()
     }
 
@@ -245,7 +249,7 @@ impl Interface {
 
     /// Whether the interface is usable for a VIP address of this IP version: it has not lost its
     /// own addresses of that version, and doesn't still wait for its first one.
-    pub(super) fn can_have(&self, vip: IpAddr) -> bool {
+    pub(crate) fn can_have(&self, vip: IpAddr) -> bool {
         let now = now();
         let is_lost =
             |lost_at: Option<Time>| lost_at.is_some_and(|at| now.since(at) >= ADDRESS_PAUSE);
@@ -292,32 +296,32 @@ impl OpenInterface {
 }
 
 /// The interfaces of all VIPs.
-pub(super) struct Interfaces {
-    pub(super) kernel: Kernel,
+pub(crate) struct Interfaces {
+    pub(crate) kernel: Kernel,
     reporter: Reporter,
-    pub(super) all: Vec<Interface>,
+    pub(crate) all: Vec<Interface>,
     /// The VIPs with their interfaces, in the order of the guard's VIPs.
-    pub(super) vips: Vec<AttachedVip>,
+    pub(crate) vips: Vec<AttachedVip>,
     /// The node's own address.
-    pub(super) node: IpAddr,
+    pub(crate) node: IpAddr,
     /// The MAC addresses of all interfaces of this machine, by their index.
-    pub(super) own_macs: BTreeMap<u32, Mac>,
+    pub(crate) own_macs: BTreeMap<u32, Mac>,
     /// When the state of the interfaces is read again, although the kernel has reported no change.
-    pub(super) recheck_at: Option<Time>,
+    pub(crate) recheck_at: Option<Time>,
 }
 
 /// A VIP with its interface.
-pub(super) struct AttachedVip {
-    pub(super) config: GuardVip,
+pub(crate) struct AttachedVip {
+    pub(crate) config: GuardVip,
     /// The index in [`Interfaces::all`].
-    pub(super) interface: usize,
+    pub(crate) interface: usize,
     /// The last [`VipReport::Link`] that was sent for this VIP, so that only changes are reported.
     reported: Option<VipReport>,
 }
 
 impl Interfaces {
     /// Opens the interfaces that exist. The guard waits for the others.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         config: &GuardConfig,
         kernel: Kernel,
         reporter: Reporter,
@@ -369,34 +373,34 @@ impl Interfaces {
     }
 
     /// The interface of a VIP.
-    pub(super) fn of(&self, vip: usize) -> &Interface {
+    pub(crate) fn of(&self, vip: usize) -> &Interface {
         &self.all[self.vips[vip].interface]
     }
 
-    pub(super) fn vips_on(&self, interface: usize) -> impl Iterator<Item = usize> {
+    pub(crate) fn vips_on(&self, interface: usize) -> impl Iterator<Item = usize> {
         (0..self.vips.len()).filter(move |vip| self.vips[*vip].interface == interface)
     }
 
-    pub(super) fn vip_with(&self, address: IpAddr) -> Option<usize> {
+    pub(crate) fn vip_with(&self, address: IpAddr) -> Option<usize> {
         self.vips
             .iter()
             .position(|vip| vip.config.addresses.contains(&address))
     }
 
     /// Whether the VIP's interface is up and usable for all of the VIP's addresses.
-    pub(super) fn is_usable_for(&self, vip: usize) -> bool {
+    pub(crate) fn is_usable_for(&self, vip: usize) -> bool {
         self.of(vip).state_for(&self.vips[vip].config.addresses) == LinkState::Up
     }
 
     /// Whether a MAC address belongs to this machine. Linux also answers ARP requests for the
     /// addresses of other interfaces, so a second interface on the same network answers for a VIP.
-    pub(super) fn is_own(&self, mac: Mac) -> bool {
+    pub(crate) fn is_own(&self, mac: Mac) -> bool {
         self.own_macs.values().any(|own| *own == mac)
     }
 
     /// Records the MAC addresses in the kernel's events. Returns the indexes in `all` of the
     /// interfaces that may have changed.
-    pub(super) fn record_changes(&mut self, changes: &[InterfaceEvent]) -> BTreeSet<usize> {
+    pub(crate) fn record_changes(&mut self, changes: &[InterfaceEvent]) -> BTreeSet<usize> {
         let mut affected = BTreeSet::new();
         for change in changes {
             match change {
@@ -421,7 +425,7 @@ impl Interfaces {
 
     /// Reads the state of an interface from the kernel, and returns how it has changed. `None` if
     /// reading fails.
-    pub(super) async fn update(&mut self, at: usize) -> Option<Update> {
+    pub(crate) async fn update(&mut self, at: usize) -> Option<Update> {
         let Self {
             kernel,
             reporter,
@@ -462,7 +466,7 @@ impl Interfaces {
     /// Removes the interface's unresolved neighbour entries, so that the kernel asks for them again
     /// at once. They could not be resolved because the link was down, or because the fence dropped
     /// the requests after the MAC address had changed.
-    pub(super) async fn forget_unresolved(&self, at: usize) {
+    pub(crate) async fn forget_unresolved(&self, at: usize) {
         let interface = &self.all[at];
         if let Err(error) = self
             .reporter
@@ -477,7 +481,7 @@ impl Interfaces {
     }
 
     /// Reports for each VIP whether its interface is usable, if that has changed.
-    pub(super) fn report_links(&mut self) {
+    pub(crate) fn report_links(&mut self) {
         let now = now();
         self.recheck_at = None;
         for vip in &mut self.vips {
@@ -503,7 +507,7 @@ impl Interfaces {
 
     /// Reports VIPs to whose subnets this node has no route, because neither an own address nor the
     /// configuration shows them.
-    pub(super) fn report_unknown_subnets(&self) {
+    pub(crate) fn report_unknown_subnets(&self) {
         let mut unknown = self.vips.iter().flat_map(
             |AttachedVip {
                  config, interface, ..

@@ -22,7 +22,7 @@ const MAX_PACKET: usize = 60 + HEADER;
 const MAX_READS: usize = 256;
 
 /// The sockets for ICMP on one interface. Needs `CAP_NET_RAW`.
-pub(super) struct Echo {
+pub(crate) struct Echo {
     ipv4: Socket,
     /// `None` if the interface has no IPv6 VIP, or the kernel no IPv6.
     ipv6: Option<Socket>,
@@ -32,7 +32,7 @@ pub(super) struct Echo {
 }
 
 impl Echo {
-    pub(super) fn open(interface: &str, with_ipv6: bool) -> io::Result<Self> {
+    pub(crate) fn open(interface: &str, with_ipv6: bool) -> io::Result<Self> {
         let open = |domain, protocol| {
             let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
             socket.bind_device(Some(interface.as_bytes()))?;
@@ -54,7 +54,7 @@ impl Echo {
 
     /// Sends an echo request to an address. A send error is ignored, and looks like a missing
     /// reply.
-    pub(super) fn send_request(&self, address: IpAddr) {
+    pub(crate) fn send_request(&self, address: IpAddr) {
         let to = SocketAddr::new(address, 0).into();
         let _ = match (address, &self.ipv6) {
             (IpAddr::V4(_), _) => self.ipv4.send_to(&request(REQUEST, self.identifier), &to),
@@ -67,7 +67,7 @@ impl Echo {
     }
 
     /// Reads the queued echo replies, and returns the addresses that have sent them.
-    pub(super) fn read_replies(&self) -> Vec<IpAddr> {
+    pub(crate) fn read_replies(&self) -> Vec<IpAddr> {
         let mut replied = Vec::new();
         let mut packet = [0; MAX_PACKET];
         for _ in 0..MAX_READS {

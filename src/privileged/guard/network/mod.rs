@@ -1,30 +1,33 @@
 //! The guard's packets: announcements, probes and their replies, and resignations.
 
+pub(super) mod direct_requests;
+pub(super) mod reachability;
+
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::task::Poll;
 
-use super::interfaces::{Interface, Interfaces};
-use super::reachability::ReachabilityWatch;
-use super::reporter::Reporter;
+use self::reachability::ReachabilityWatch;
+use crate::guard::interfaces::{Interface, Interfaces};
+use crate::guard::reporter::Reporter;
 use chinthe_core::guard::{GuardEvent, ProbeTarget, VipReport};
 use chinthe_core::{Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
 
 /// Sends the guard's resignations to the other nodes.
-pub(super) struct Peers {
+pub(crate) struct Peers {
     /// This node's own address.
     address: IpAddr,
-    pub(super) socket: UdpSocket,
-    pub(super) sealer: Sealer,
+    pub(crate) socket: UdpSocket,
+    pub(crate) sealer: Sealer,
     recipients: Vec<SocketAddr>,
 }
 
 impl Peers {
-    pub(super) fn open(address: IpAddr, sealer: Sealer) -> io::Result<Self> {
+    pub(crate) fn open(address: IpAddr, sealer: Sealer) -> io::Result<Self> {
         Ok(Self {
             address,
             socket: open_socket(address)?,
@@ -33,7 +36,7 @@ impl Peers {
         })
     }
 
-    pub(super) fn set(&mut self, address: IpAddr, peers: Vec<SocketAddr>) -> io::Result<()> {
+    pub(crate) fn set(&mut self, address: IpAddr, peers: Vec<SocketAddr>) -> io::Result<()> {
         self.recipients = peers;
         if std::mem::replace(&mut self.address, address) != address {
             self.socket = open_socket(address)?;
@@ -41,7 +44,7 @@ impl Peers {
         Ok(())
     }
 
-    pub(super) fn resign(&mut self, resignations: Vec<Resignation>) {
+    pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) {
         for resignation in resignations {
             let message = message::encode(&Message::Resignation(resignation));
             for peer in &self.recipients {
@@ -67,7 +70,7 @@ fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
 
 /// Announces the addresses of a VIP by gratuitous ARP or ND. Returns the report for the daemon,
 /// with the number of failures.
-pub(super) fn announce(
+pub(crate) fn announce(
     addresses: &[IpAddr],
     first: bool,
     interface: &Interface,
@@ -87,7 +90,7 @@ pub(super) fn announce(
     VipReport::Announced { failed, first }
 }
 
-pub(super) fn ping(addresses: &[IpAddr], interface: &Interface) {
+pub(crate) fn ping(addresses: &[IpAddr], interface: &Interface) {
     if let Some(open) = &interface.open {
         for address in addresses {
             open.echo.send_request(*address);
@@ -97,7 +100,7 @@ pub(super) fn ping(addresses: &[IpAddr], interface: &Interface) {
 
 /// Sends ARP or ND probes for the addresses: as a broadcast, to one MAC address, or both, as
 /// `target` says.
-pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Interface) {
+pub(crate) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Interface) {
     // A missing interface needs no error here, because the guard reports its state to the daemon
     // separately.
     let Some(open) = &interface.open else { return };
@@ -115,7 +118,7 @@ pub(super) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
 
 /// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
 /// each claim only once, and whether more packets may be queued.
-pub(super) fn read_replies(
+pub(crate) fn read_replies(
     interfaces: &Interfaces,
     reachability: &mut ReachabilityWatch,
 ) -> (Vec<GuardEvent>, bool) {
@@ -164,7 +167,7 @@ pub(super) fn read_replies(
 }
 
 /// Waits until a packet has arrived on one of the interfaces.
-pub(super) async fn any_readable(interfaces: &Interfaces) {
+pub(crate) async fn any_readable(interfaces: &Interfaces) {
     poll_fn(|context| {
         let mut ready = false;
         for interface in interfaces

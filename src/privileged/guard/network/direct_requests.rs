@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::interfaces::Interfaces;
 use super::reachability::ReachabilityWatch;
-use super::routing::Routing;
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::addresses::routing::Routing;
+use crate::guard::interfaces::Interfaces;
 use chinthe_core::{Mac, Time};
 
 /// How many gateways of each IP version get a direct ARP or ND request with every announcement.
@@ -27,7 +27,7 @@ type Recipient = (IpAddr, Option<Mac>);
 
 /// Sends the direct ARP and ND requests that follow an announcement, with a rate limit.
 #[derive(Default)]
-pub(super) struct DirectRequests {
+pub(crate) struct DirectRequests {
     period_ends_at: Time,
     /// How many requests have gone to machines other than gateways in this period. `sent` is the
     /// position at which the next announcement continues.
@@ -37,7 +37,7 @@ pub(super) struct DirectRequests {
 
 impl DirectRequests {
     /// Sends the requests for addresses that were just announced on the interface `at`.
-    pub(super) fn send(
+    pub(crate) fn send(
         &mut self,
         vips: &[IpAddr],
         at: usize,

@@ -1,7 +1,14 @@
-//! The guard's firewall tables: the [`fence`](crate::guard::fence), and the rules of the [`ring`].
+//! The guard's firewall tables: the [`fence`](self::fence), and the rules of the [`ring`].
 //!
 //! The guard undoes what other programs do to them: a reload of the host's firewall removes them,
 //! or loads a saved copy.
+
+pub(crate) mod fence;
+pub(crate) mod own_packets;
+pub(crate) mod ring;
+pub(crate) mod shared_ports;
+pub(crate) mod spreading;
+pub(crate) mod tables;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -12,13 +19,13 @@ use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
-use super::interfaces::{Interface, Interfaces};
-use super::reporter::Reporter;
+use self::fence::{Fence, FencedVip, Table, numbers};
+use self::ring::{MoveRules, MovedAddress, Moves};
+use crate::clock::now;
 use crate::forwarding::conntrack_setting;
-use crate::guard::clock::now;
-use crate::guard::fence::{Fence, FencedVip, Table, numbers};
+use crate::guard::interfaces::{Interface, Interfaces};
 use crate::guard::protocol::GuardConfig;
-use crate::guard::ring::{self, MoveRules, MovedAddress, Moves};
+use crate::guard::reporter::Reporter;
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
 use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report};
@@ -30,12 +37,12 @@ const INSTALL_ATTEMPTS: usize = 3;
 
 /// The guard's nftables tables for the fence and for the ring. They are missing if the kernel has
 /// no `nf_tables`.
-pub(super) struct Firewall {
+pub(crate) struct Firewall {
     reporter: Reporter,
     table: TableName,
-    pub(super) fence: Fence,
+    pub(crate) fence: Fence,
     last_fence_report: Option<Report>,
-    pub(super) move_rules: MoveRules,
+    pub(crate) move_rules: MoveRules,
     changes: Option<AsyncFd<OwnedFd>>,
     /// The daemon has reported that no service has `forward = "kernel"`.
     is_forwarding_unused: bool,
@@ -43,7 +50,7 @@ pub(super) struct Firewall {
 
 impl Firewall {
     /// Opens the connections to the kernel. Nothing is changed yet.
-    pub(super) fn open(
+    pub(crate) fn open(
         config: &GuardConfig,
         spare_owner: Option<Arc<OwnedFd>>,
         reporter: Reporter,
@@ -62,7 +69,7 @@ impl Firewall {
 
     /// Installs the whole fence: around the VIPs that this node holds, and open until the holds
     /// end.
-    pub(super) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
+    pub(crate) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         for _ in 0..INSTALL_ATTEMPTS {
             if self.fence.is_given_up() {
                 break;
@@ -89,7 +96,7 @@ impl Firewall {
 
     /// Opens the fence of the `chosen` VIPs until their holds end. `change` is [`Table::open`] for
     /// new holds, and [`Table::extend`] for those that last longer now.
-    pub(super) async fn open_fence(
+    pub(crate) async fn open_fence(
         &mut self,
         change: fn(&Table, &[(u32, Duration)]) -> Batch,
         chosen: &[usize],
@@ -104,7 +111,7 @@ impl Firewall {
         }
     }
 
-    pub(super) async fn close_fence(&self, vips: &[usize]) {
+    pub(crate) async fn close_fence(&self, vips: &[usize]) {
         // This fails only if another program has removed the table. The guard then installs a new
         // one, in which these VIPs are closed.
         let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
@@ -121,7 +128,7 @@ impl Firewall {
 
     /// Removes the fence permanently: because the guard ends, or because no beacons leave the
     /// interface `blocked`.
-    pub(super) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
+    pub(crate) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
         let group = beacon::GROUP;
         let port = beacon::PORT;
         let reason = blocked.map_or("the guard has ended".into(), |Interface { name, .. }| {
@@ -145,7 +152,7 @@ impl Firewall {
 
     /// Renews the rules of the fence and of the ring, and starts to check whether the fence is open
     /// for the held VIPs among `leased`. Does not wait for the kernel.
-    pub(super) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
+    pub(crate) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
         self.fence.renew_around(
             leased
                 .iter()
@@ -157,7 +164,7 @@ impl Firewall {
         self.move_rules.renew(self.moves(vips, interfaces));
     }
 
-    pub(super) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
         self.report_trial();
         let moves = self.moves(guard.vips(), interfaces);
         if let Err(error) = self.reporter.wait_for(self.move_rules.replace(moves)).await {
@@ -182,7 +189,7 @@ impl Firewall {
         }
     }
 
-    pub(super) fn set_forwarding(&mut self, has_forwarder: bool) {
+    pub(crate) fn set_forwarding(&mut self, has_forwarder: bool) {
         self.is_forwarding_unused = !has_forwarder;
         self.remove_unused_forwarding();
     }
@@ -198,7 +205,7 @@ impl Firewall {
 
     /// Waits until the kernel reports a change of its firewall rules; forever if it has no
     /// `nf_tables`.
-    pub(super) async fn rules_change(&self) {
+    pub(crate) async fn rules_change(&self) {
         match &self.changes {
             Some(changes) => drop(
                 changes
@@ -215,7 +222,7 @@ impl Firewall {
     ///
     /// After such a change the guard does not wait for the kernel: it is still busy with that
     /// program, and holds would end meanwhile.
-    pub(super) async fn maintain(
+    pub(crate) async fn maintain(
         &mut self,
         rules_changed: bool,
         guard: &mut Guard,

@@ -12,7 +12,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use rustix::net::Protocol;
 use tokio::sync::oneshot;
 
-use super::clock;
+use crate::clock;
 use crate::netlink::{Reply, open_socket, port, request};
 
 /// How many requests can wait for the thread.
@@ -21,7 +21,7 @@ const QUEUE: usize = 1024;
 /// A thread that sends requests. If it could not start, as on a kernel without a firewall, each
 /// request fails with that error.
 #[derive(Clone)]
-pub(super) struct Requests {
+pub(crate) struct Requests {
     /// The job queue of the thread and the netlink port id of its socket, or the error with which
     /// it failed to start.
     thread: Result<(SyncSender<Job>, u32), Arc<io::Error>>,
@@ -31,12 +31,12 @@ pub(super) struct Requests {
 type Job = Box<dyn FnOnce(&OwnedFd) + Send>;
 
 /// The answer to a request that the kernel may still be working on.
-pub(super) struct PendingReply<T = Reply>(oneshot::Receiver<io::Result<T>>);
+pub(crate) struct PendingReply<T = Reply>(oneshot::Receiver<io::Result<T>>);
 
 impl Requests {
     /// Starts a request thread with this name. Without a `protocol` its socket is `NETLINK_ROUTE`,
     /// for addresses and routes.
-    pub(super) fn start(name: &str, protocol: Option<Protocol>) -> Self {
+    pub(crate) fn start(name: &str, protocol: Option<Protocol>) -> Self {
         Self {
             thread: Self::start_thread(name, protocol).map_err(Arc::new),
         }
@@ -60,7 +60,7 @@ impl Requests {
     }
 
     /// Why the thread could not start.
-    pub(super) fn error(&self) -> Option<io::Error> {
+    pub(crate) fn error(&self) -> Option<io::Error> {
         self.thread
             .as_ref()
             .err()
@@ -69,18 +69,18 @@ impl Requests {
 
     /// The netlink port id of the thread's socket. Events carry it, so the guard can ignore its own
     /// changes.
-    pub(super) fn port(&self) -> u32 {
+    pub(crate) fn port(&self) -> u32 {
         self.thread.as_ref().map_or(0, |(_, port)| *port)
     }
 
     /// Queues a netlink request. It has to ask for an acknowledgement or a dump, or the reply is an
     /// error.
-    pub(super) fn send(&self, bytes: Vec<u8>) -> PendingReply {
+    pub(crate) fn send(&self, bytes: Vec<u8>) -> PendingReply {
         self.run(move |socket| request(socket, &bytes))
     }
 
     /// Runs `job` on the thread, after the earlier requests.
-    pub(super) fn run<T: Send + 'static>(
+    pub(crate) fn run<T: Send + 'static>(
         &self,
         job: impl FnOnce(&OwnedFd) -> io::Result<T> + Send + 'static,
     ) -> PendingReply<T> {
@@ -97,7 +97,7 @@ impl Requests {
 }
 
 impl<T> PendingReply<T> {
-    pub(super) async fn wait(self) -> io::Result<T> {
+    pub(crate) async fn wait(self) -> io::Result<T> {
         self.0.await.unwrap_or_else(|_| Err(not_sent()))
     }
 }
@@ -105,7 +105,7 @@ impl<T> PendingReply<T> {
 impl PendingReply {
     /// The messages that the request asked for, or the first error. `None` until the kernel has
     /// finished.
-    pub(super) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
+    pub(crate) fn take(&mut self) -> Option<io::Result<Vec<Vec<u8>>>> {
         match self.0.try_recv() {
             Ok(reply) => Some(reply.and_then(Reply::accepted)),
             Err(oneshot::error::TryRecvError::Empty) => None,
@@ -116,4 +116,14 @@ impl PendingReply {
 
 fn not_sent() -> io::Error {
     io::Error::other("too many requests wait for the kernel")
+}
+
+/// Waits for the result of a task, and then forgets the task. Never returns if there is none.
+pub(crate) async fn task_result<T>(task: &mut Option<tokio::task::JoinHandle<T>>) -> T {
+    let Some(running) = task else {
+        return std::future::pending().await;
+    };
+    let result = running.await;
+    *task = None;
+    result.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

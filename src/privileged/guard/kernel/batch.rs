@@ -26,9 +26,9 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
+use super::source_routing::{Entry, Path};
 use super::{ANY_ROUTE, InterfaceAddress, LOOPBACK, PROTOCOL, Refusals};
-use crate::guard::requests::Requests;
-use crate::guard::source_routing::{Entry, Path};
+use crate::netlink::requests::Requests;
 use chinthe_config::Route;
 use chinthe_core::Mac;
 

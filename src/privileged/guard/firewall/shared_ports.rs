@@ -15,7 +15,7 @@ use chinthe_config::{SharedPort, Transport};
 const PRIORITY: i32 = -320;
 
 /// Builds the nftables table that gives the proxy the clients of the shared `ports`.
-pub(super) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
+pub(crate) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     let mut batch = Batch::rewrite(
         Family::Inet,
         name,

@@ -81,13 +81,13 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::address::LOOPBACK;
-use super::requests::{PendingReply, Requests};
+use crate::guard::kernel::LOOPBACK;
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
     PREROUTING, TYPE_INTERFACE_NAME, TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element,
     encode_together, keys, pair,
 };
+use crate::netlink::requests::{PendingReply, Requests};
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Attributes, Reply, Version, octets, request};
 use chinthe_config::TUNNEL;
@@ -111,7 +111,7 @@ const AFTER_CONNTRACK: i32 = -140;
 const AFTER_DNAT: i32 = -90;
 
 /// The nftables families in which the ring has a table.
-pub(super) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
+pub(crate) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
@@ -125,7 +125,7 @@ const LAST_TTL: u8 = 136;
 /// [`LAST_TTL`] because, while the route to the next node changes, a copy can take the default
 /// route, where routers decrement its TTL too. If it then looked like a client's packet, it would
 /// circle forever.
-pub(super) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
+pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
 /// A TCP port on which only the decoy listens. `tproxy` looks for a packet's connection, and then
 /// for a listener. Given this port, it can't find a service's listener by mistake.
 const UNUSED_PORT: u16 = 7780;
@@ -150,38 +150,38 @@ pub(crate) fn decoy_address(version: Version) -> SocketAddr {
 }
 
 /// The TTL of a packet on the first node of a ring.
-pub(super) const fn first_ttl(steps: u8) -> u8 {
+pub(crate) const fn first_ttl(steps: u8) -> u8 {
     LAST_TTL.saturating_add(steps)
 }
 
 /// The state from which the ring's nftables tables are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Moves {
+pub(crate) struct Moves {
     /// The IPv4 addresses that drain on this node, each with the sender address that replaces it in
     /// ARP requests.
-    pub(super) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
-    pub(super) addresses: Vec<MovedAddress>,
+    pub(crate) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
+    pub(crate) addresses: Vec<MovedAddress>,
     /// The MAC addresses of all interfaces of this machine.
-    pub(super) own_macs: BTreeSet<Mac>,
+    pub(crate) own_macs: BTreeSet<Mac>,
     /// The kernel refuses the rules that pass packets on, so the tables contain only the other
     /// rules.
-    pub(super) is_reduced: bool,
+    pub(crate) is_reduced: bool,
     /// The interface of one of the VIPs is a bridge, and the host uses conntrack.
-    pub(super) has_tracked_bridge: bool,
+    pub(crate) has_tracked_bridge: bool,
 }
 
 /// An address of a VIP that has a ring, drains here, or has just left this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MovedAddress {
-    pub(super) vip: IpAddr,
-    pub(super) ring: Ring,
+pub(crate) struct MovedAddress {
+    pub(crate) vip: IpAddr,
+    pub(crate) ring: Ring,
     /// This node has the address without holding the VIP, so it must not answer ARP or ND for it.
-    pub(super) is_hidden: bool,
+    pub(crate) is_hidden: bool,
     /// Set if only the proxy and the local programs at these ports may accept new connections.
-    pub(super) open_ports: Option<BTreeSet<u16>>,
+    pub(crate) open_ports: Option<BTreeSet<u16>>,
     /// The index of the VIP's interface on this node.
-    pub(super) interface: u32,
-    pub(super) interface_name: [u8; 16],
+    pub(crate) interface: u32,
+    pub(crate) interface_name: [u8; 16],
 }
 
 /// The VIP addresses with their interface indexes, grouped by the MAC address of the next node and
@@ -323,7 +323,7 @@ fn trial(family: Family) -> Batch {
 
 /// Installs and renews the ring's nftables tables, and checks that their copies of packets leave
 /// the host.
-pub(super) struct MoveRules {
+pub(crate) struct MoveRules {
     table: TableName,
     /// How long the rules apply without a renewal.
     lifetime: Duration,
@@ -347,12 +347,12 @@ pub(super) struct MoveRules {
     /// The answer to [`start_trial`](Self::start_trial), until it is read.
     trial: Option<PendingReply>,
     /// The trial has shown that the kernel refuses the rules that pass packets on.
-    pub(super) is_reduced: bool,
+    pub(crate) is_reduced: bool,
 }
 
 impl MoveRules {
     /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
-    pub(super) fn open(
+    pub(crate) fn open(
         table: TableName,
         lifetime: Duration,
         spare_owner: Option<Arc<OwnedFd>>,
@@ -375,14 +375,14 @@ impl MoveRules {
 
     /// The netlink port id of the socket for the ring's rules. Events carry it, so the guard can
     /// ignore its own changes.
-    pub(super) fn port(&self) -> u32 {
+    pub(crate) fn port(&self) -> u32 {
         self.requests.port()
     }
 
     /// Starts a trial installation of the ring's rules, to see whether the kernel supports them.
     /// Does not wait. It runs at the guard's start, because loading the modules later would delay a
     /// takeover.
-    pub(super) fn start_trial(&mut self) {
+    pub(crate) fn start_trial(&mut self) {
         // Try IPv6 separately and ignore the result: a kernel without IPv6 can still drain the IPv4
         // addresses.
         self.requests.send(trial(Family::Ipv6).encode());
@@ -392,7 +392,7 @@ impl MoveRules {
 
     /// The result of the trial installation, as soon as the kernel has answered. It is returned
     /// only once.
-    pub(super) fn take_trial(&mut self) -> Option<io::Result<()>> {
+    pub(crate) fn take_trial(&mut self) -> Option<io::Result<()>> {
         let result = self.trial.as_mut()?.take()?;
         self.trial = None;
         self.is_reduced = result.is_err();
@@ -400,7 +400,7 @@ impl MoveRules {
     }
 
     /// Replaces the ring's rules if they have changed. They are in force when this returns.
-    pub(super) async fn replace(&mut self, moves: Moves) -> io::Result<()> {
+    pub(crate) async fn replace(&mut self, moves: Moves) -> io::Result<()> {
         if self.installed.as_ref() == Some(&moves) {
             return Ok(());
         }
@@ -428,7 +428,7 @@ impl MoveRules {
 
     /// Renews the expiring elements of the ring's tables, and updates the rules to `moves`. Does
     /// not wait for the kernel.
-    pub(super) fn renew(&mut self, moves: Moves) {
+    pub(crate) fn renew(&mut self, moves: Moves) {
         for family in [Family::Ipv4, Family::Ipv6] {
             // Dump the sets `copied` and `sent` first, because the renewal empties them.
             if moves
@@ -447,7 +447,7 @@ impl MoveRules {
     }
 
     /// Whether the kernel has refused a renewal since the last call.
-    pub(super) fn has_refused_renewal(&mut self) -> bool {
+    pub(crate) fn has_refused_renewal(&mut self) -> bool {
         let mut is_refused = false;
         self.renewals.retain_mut(|renewal| {
             renewal
@@ -461,7 +461,7 @@ impl MoveRules {
     /// Evaluates the dumps of `copied` and `sent` since the last call. `Some(true)`: the host's
     /// firewall drops the copies for the next node. `Some(false)`: it did so before, but they leave
     /// again. `None`: nothing new.
-    pub(super) fn check_copies(&mut self) -> Option<bool> {
+    pub(crate) fn check_copies(&mut self) -> Option<bool> {
         let before = self.misses;
         let reported = self.reported;
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
@@ -497,18 +497,18 @@ impl MoveRules {
     }
 
     /// Whether the host's firewall currently drops the packets that this node passes on in a ring.
-    pub(super) fn are_copies_dropped(&self) -> bool {
+    pub(crate) fn are_copies_dropped(&self) -> bool {
         self.misses.iter().any(|misses| *misses > 1)
     }
 
     /// Makes the next change rewrite all of the ring's tables, because their content in the kernel
     /// is no longer known.
-    pub(super) fn mark_as_unknown(&mut self) {
+    pub(crate) fn mark_as_unknown(&mut self) {
         self.installed = None;
     }
 
     /// Waits until the kernel has carried out all requests.
-    pub(super) async fn finish(&self) {
+    pub(crate) async fn finish(&self) {
         // Send a request that changes nothing, and wait for it. Requests run in order, so all
         // earlier ones are done then.
         let _ = self
@@ -519,7 +519,7 @@ impl MoveRules {
     }
 
     /// Removes the tables of the forwarder. Does not wait for the kernel.
-    pub(super) fn remove_forwarding(&self) {
+    pub(crate) fn remove_forwarding(&self) {
         for table in [&self.table, &self.table.spare()] {
             self.requests
                 .send(Batch::removal(Family::Inet, table).encode());
@@ -1134,7 +1134,7 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
 /// `vip`. The `dup` expression needs an IP address, and the machine may have none on the VIP's
 /// network. The address is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and
 /// never appears in a packet.
-pub(super) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
+pub(crate) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
     match vip {
         IpAddr::V4(_) => [254, mac[0] ^ mac[3], mac[1] ^ mac[4], mac[2] ^ mac[5]].into(),
         IpAddr::V6(_) => [

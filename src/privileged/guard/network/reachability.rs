@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::interfaces::Interfaces;
-use super::reporter::Reporter;
-use super::routing::Routing;
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::addresses::routing::Routing;
+use crate::guard::interfaces::Interfaces;
+use crate::guard::reporter::Reporter;
 use chinthe_core::guard::{Report, VipReport};
 use chinthe_core::{Mac, Time, VipId};
 
@@ -47,7 +47,7 @@ const MAX_KNOWN: usize = 16;
 /// Checks by ARP and ND whether each interface of the VIPs still reaches other machines and its
 /// gateways.
 #[derive(Debug, Default)]
-pub(super) struct ReachabilityWatch {
+pub(crate) struct ReachabilityWatch {
     /// The state of each interface, in the order of the guard's interfaces.
     interfaces: Vec<Reachability>,
     /// The MAC addresses of the cluster's nodes.
@@ -60,12 +60,12 @@ pub(super) struct ReachabilityWatch {
 
 impl ReachabilityWatch {
     /// When [`watch`](Self::watch) is due.
-    pub(super) fn deadline(&self) -> Time {
+    pub(crate) fn deadline(&self) -> Time {
         self.round_ends_at
     }
 
     /// Sets the MAC addresses of the cluster's nodes.
-    pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>) {
+    pub(crate) fn set_nodes(&mut self, nodes: BTreeSet<Mac>) {
         for interface in &mut self.interfaces {
             interface.remove(&nodes);
         }
@@ -75,13 +75,13 @@ impl ReachabilityWatch {
 
     /// Adds a machine that another node reaches to those that the guard asks, and starts the next
     /// round at once.
-    pub(super) fn try_neighbour(&mut self, interface: usize, address: IpAddr) {
+    pub(crate) fn try_neighbour(&mut self, interface: usize, address: IpAddr) {
         self.interface(interface).try_neighbour(address);
         self.round_ends_at = Time::ZERO;
     }
 
     /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
-    pub(super) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac) {
+    pub(crate) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac) {
         if let Some(gateway) = self.interface(interface).gateways.get_mut(&address) {
             gateway.answer = Some((now(), mac));
         }
@@ -91,7 +91,7 @@ impl ReachabilityWatch {
     }
 
     /// The machines on an interface from which packets have arrived, with their MAC addresses.
-    pub(super) fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+    pub(crate) fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let known = self
             .interfaces
             .get(interface)
@@ -102,7 +102,7 @@ impl ReachabilityWatch {
             .map(|known| (known.address, known.mac))
     }
 
-    pub(super) fn is_node(&self, mac: Mac) -> bool {
+    pub(crate) fn is_node(&self, mac: Mac) -> bool {
         self.nodes.contains(&mac)
     }
 
@@ -116,7 +116,7 @@ impl ReachabilityWatch {
 
     /// Ends the current round of the reachability check if that is due, reports what has changed,
     /// and sends the requests of the next round.
-    pub(super) fn watch(
+    pub(crate) fn watch(
         &mut self,
         interfaces: &Interfaces,
         routing: &mut Routing,

@@ -1,13 +1,17 @@
 //! Carries out the orders to count and reset connections. A thread of its own does that, because
 //! many connections take long.
 
+mod sockets;
+pub(super) mod waiting_clients;
+
 use std::collections::BTreeMap;
 use std::io;
 
 use tokio::task::JoinHandle;
 
-use super::reporter::Reporter;
-use crate::guard::sockets::Sockets;
+use self::sockets::Sockets;
+use crate::guard::reporter::Reporter;
+use crate::netlink::requests::task_result;
 use chinthe_core::VipId;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipReport};
 
@@ -15,7 +19,7 @@ use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipReport};
 type Counts = (Vec<(VipId, u64)>, io::Result<()>);
 
 #[derive(Default)]
-pub(super) struct Connections {
+pub(crate) struct Connections {
     /// The resets that wait for the thread, by VIP. The thread reads the sockets once for all of
     /// them.
     ordered: BTreeMap<VipId, Reset>,
@@ -27,12 +31,12 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn order(&mut self, vip: VipId, reset: Reset, daemon_user: u32) {
+    pub(crate) fn order(&mut self, vip: VipId, reset: Reset, daemon_user: u32) {
         *self.ordered.entry(vip).or_default() |= reset;
         self.daemon_user = Some(daemon_user);
     }
 
-    pub(super) fn start_if_ordered(&mut self, vips: &[GuardedVip]) {
+    pub(crate) fn start_if_ordered(&mut self, vips: &[GuardedVip]) {
         if self.running.is_none() && !self.ordered.is_empty() {
             let ordered = std::mem::take(&mut self.ordered);
             let daemon_user = self.daemon_user;
@@ -56,8 +60,8 @@ impl Connections {
 
     /// Waits for the thread that counts and resets connections, and reports its counts. Never
     /// returns if it isn't running.
-    pub(super) async fn await_result(&mut self, reporter: &Reporter) {
-        let (counts, result) = super::task_result(&mut self.running).await;
+    pub(crate) async fn await_result(&mut self, reporter: &Reporter) {
+        let (counts, result) = task_result(&mut self.running).await;
         for (vip, count) in counts {
             reporter.add(&Report::Vip(vip, VipReport::Connections(count)));
         }
@@ -72,7 +76,7 @@ impl Connections {
 }
 
 /// Resets the connections of all programs at some VIPs, also those of the proxy, and waits for that.
-pub(super) fn reset_all(chosen: &[usize], vips: &[GuardedVip]) {
+pub(crate) fn reset_all(chosen: &[usize], vips: &[GuardedVip]) {
     let orders = chosen
         .iter()
         .map(|vip| (vips[*vip].config.clone(), Reset::PROGRAMS));

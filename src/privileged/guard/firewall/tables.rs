@@ -6,17 +6,17 @@ use std::os::fd::OwnedFd;
 
 use rustix::net::netlink::NETFILTER;
 
-use super::reporter::Reporter;
-use crate::guard::requests::{PendingReply, Requests};
+use crate::guard::reporter::Reporter;
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
+use crate::netlink::requests::{PendingReply, Requests};
 use chinthe_core::guard::Part;
 
 /// The guard's nftables tables other than those of the fence and the ring, one for each `Part`. No
 /// method waits for the kernel, except [`remove`](Self::remove).
-pub(super) struct Tables {
+pub(crate) struct Tables {
     instance: TableName,
     reporter: Reporter,
-    pub(super) requests: Requests,
+    pub(crate) requests: Requests,
     /// The kernel's events of changed rules. `None` if it has no `nf_tables`.
     changes: Option<OwnedFd>,
     by_part: BTreeMap<Part, Table>,
@@ -41,7 +41,7 @@ fn describe(part: Part) -> (Family, &'static str, &'static str) {
 
 impl Tables {
     /// Opens the connection to the kernel. Nothing is changed yet.
-    pub(super) fn open(instance: u8, reporter: Reporter) -> Self {
+    pub(crate) fn open(instance: u8, reporter: Reporter) -> Self {
         let requests = Requests::start("tables", Some(NETFILTER));
         let changes = watch_changes().ok();
         Self {
@@ -53,13 +53,13 @@ impl Tables {
         }
     }
 
-    pub(super) fn name(&self, part: Part) -> TableName {
+    pub(crate) fn name(&self, part: Part) -> TableName {
         self.instance.with_suffix(describe(part).1)
     }
 
     /// Installs the table of a part if its content has changed. `None` removes the table, even one
     /// that an earlier guard has left.
-    pub(super) fn set(&mut self, part: Part, content: Option<Batch>) {
+    pub(crate) fn set(&mut self, part: Part, content: Option<Batch>) {
         if self
             .by_part
             .get(&part)
@@ -71,7 +71,7 @@ impl Tables {
 
     /// Reports refusals, and installs tables again that another program has changed.
     /// `rules_changed`: the kernel has reported changes of its firewall rules.
-    pub(super) fn maintain(&mut self, rules_changed: bool) {
+    pub(crate) fn maintain(&mut self, rules_changed: bool) {
         for (part, table) in &mut self.by_part {
             let Some(reply) = table.installation.as_mut().and_then(PendingReply::take) else {
                 continue;
@@ -98,7 +98,7 @@ impl Tables {
         }
     }
 
-    pub(super) async fn remove(&self) {
+    pub(crate) async fn remove(&self) {
         for (part, _) in self
             .by_part
             .iter()

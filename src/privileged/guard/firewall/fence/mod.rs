@@ -26,10 +26,10 @@ use chinthe_core::Time;
 use chinthe_core::guard::count_recent;
 use chinthe_core::timing::Timing;
 
-use super::address::{InterfaceEvent, Link};
-use super::requests::{PendingReply, Requests};
+use crate::guard::kernel::{InterfaceEvent, Link};
+use crate::netlink::requests::{PendingReply, Requests};
 
-pub(super) use self::table::{FencedVip, Table};
+pub(crate) use self::table::{FencedVip, Table};
 
 /// The pause before another attempt to install the fence.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
 /// The fence of this node. VIPs are given by their index in the guard's list.
-pub(super) struct Fence {
+pub(crate) struct Fence {
     table: Table,
     /// Why there is no fence, or why a part of it may be missing. `None` if it is complete.
     missing: Option<String>,
@@ -65,7 +65,7 @@ pub(super) struct Fence {
 
 impl Fence {
     /// Opens the connection to the kernel. Nothing is changed yet.
-    pub(super) fn open(timing: Timing, name: TableName, now: Time) -> Self {
+    pub(crate) fn open(timing: Timing, name: TableName, now: Time) -> Self {
         let requests = Requests::start("fence", Some(NETFILTER));
         let unreachable = requests
             .error()
@@ -84,23 +84,23 @@ impl Fence {
         }
     }
 
-    pub(super) fn is_installed(&self) -> bool {
+    pub(crate) fn is_installed(&self) -> bool {
         self.missing.is_none()
     }
 
     /// Why there is no fence; `None` if there is one.
-    pub(super) fn missing(&self) -> Option<&str> {
+    pub(crate) fn missing(&self) -> Option<&str> {
         self.missing.as_deref()
     }
 
     /// When the guard should install the fence, for the first time or again.
-    pub(super) fn install_at(&self) -> Option<Time> {
+    pub(crate) fn install_at(&self) -> Option<Time> {
         self.install_at
     }
 
     /// Schedules a new installation of the fence if an interface was added or renamed. It waits
     /// `SETTLE_TIME` for further ones.
-    pub(super) fn record_change(&mut self, change: &InterfaceEvent, now: Time) {
+    pub(crate) fn record_change(&mut self, change: &InterfaceEvent, now: Time) {
         match change {
             InterfaceEvent::Link(link) => {
                 let is_outdated =
@@ -117,7 +117,7 @@ impl Fence {
     }
 
     /// Replaces the whole fence.
-    pub(super) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
+    pub(crate) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
         let table = self.prepare_table(vips, links);
         match self.change(|_| table).await {
             Ok(()) => {
@@ -134,7 +134,7 @@ impl Fence {
     /// Replaces the fence after another program has removed it, without waiting: the kernel is
     /// still busy with that program's changes, and holds would end meanwhile. If the kernel
     /// refuses, [`install_at`](Self::install_at) is due.
-    pub(super) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
+    pub(crate) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
         let table = self.prepare_table(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
     }
@@ -152,7 +152,7 @@ impl Fence {
 
     /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the
     /// kernel.
-    pub(super) fn remove_around(&mut self, vips: &[usize]) {
+    pub(crate) fn remove_around(&mut self, vips: &[usize]) {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
         }
@@ -162,7 +162,7 @@ impl Fence {
 
     /// Renews the `held` set for these VIPs if that is due, and starts a query for those whose
     /// fence is open. Does not wait for the kernel.
-    pub(super) fn renew_around(&mut self, vips: Vec<usize>, now: Time) {
+    pub(crate) fn renew_around(&mut self, vips: Vec<usize>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
@@ -176,7 +176,7 @@ impl Fence {
 
     /// The result of the last check, if the kernel has answered: for which VIPs the fence is open,
     /// and for which it is closed.
-    pub(super) fn finished_check(&mut self) -> Vec<(usize, bool)> {
+    pub(crate) fn finished_check(&mut self) -> Vec<(usize, bool)> {
         let Some((vips, reply)) = self.check.as_mut().filter(|_| self.missing.is_none()) else {
             return Vec::new();
         };
@@ -199,13 +199,13 @@ impl Fence {
         }
     }
 
-    pub(super) fn is_given_up(&self) -> bool {
+    pub(crate) fn is_given_up(&self) -> bool {
         self.missing.is_some() && self.install_at.is_none()
     }
 
     /// Removes the fence permanently, and reports `reason` for its absence. If there is no
     /// connection to nftables, that remains the reported reason.
-    pub(super) async fn give_up(&mut self, reason: String) {
+    pub(crate) async fn give_up(&mut self, reason: String) {
         if self.requests.error().is_some() {
             return;
         }
@@ -218,14 +218,14 @@ impl Fence {
 
     /// The netlink port id of the fence's socket. nftables events carry it, so the guard can ignore
     /// its own changes.
-    pub(super) fn port(&self) -> u32 {
+    pub(crate) fn port(&self) -> u32 {
         self.requests.port()
     }
 
     /// Whether another program has removed or changed the fence, so that the guard should install
     /// it again now. If that happens too often, this returns false and schedules a later
     /// installation. `is_reported` says that an nftables event has shown such a change.
-    pub(super) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
+    pub(crate) fn was_removed(&mut self, is_reported: bool, now: Time) -> bool {
         if let Some(reply) = self.restoration.as_mut().and_then(PendingReply::take) {
             self.restoration = None;
             if reply.is_err() {
@@ -250,7 +250,7 @@ impl Fence {
 
     /// Makes a change of the table, and waits for the kernel. Fails if another program has removed
     /// the table.
-    pub(super) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
+    pub(crate) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
         self.requests
             .send(change(&self.table).encode())
             .wait()
@@ -261,7 +261,7 @@ impl Fence {
 }
 
 /// Converts indexes of VIPs into the numbers that identify them in the fence's table.
-pub(super) fn numbers(vips: &[usize]) -> Vec<u32> {
+pub(crate) fn numbers(vips: &[usize]) -> Vec<u32> {
     vips.iter().map(|vip| *vip as u32).collect()
 }
 

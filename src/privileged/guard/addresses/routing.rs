@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 
-use super::interfaces::Interfaces;
-use super::reporter::Reporter;
-use crate::guard::address::{Batch, Kernel, Neighbour, Refusals, Tables};
-use crate::guard::clock::now;
-use crate::guard::source_routing;
+use crate::clock::now;
+use crate::guard::interfaces::Interfaces;
+use crate::guard::kernel::source_routing;
+use crate::guard::kernel::{Batch, Kernel, Neighbour, Refusals, Tables};
+use crate::guard::reporter::Reporter;
+use crate::netlink::requests::task_result;
 use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 
@@ -25,7 +26,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The gateways and neighbours from the last read of the kernel's tables, and the schedule of the
 /// next read.
-pub(super) struct Routing {
+pub(crate) struct Routing {
     reporter: Reporter,
     table_numbers: Range<u32>,
     read_at: Time,
@@ -48,7 +49,7 @@ struct Survey {
 }
 
 impl Routing {
-    pub(super) fn new(instance: u8, reporter: Reporter) -> Self {
+    pub(crate) fn new(instance: u8, reporter: Reporter) -> Self {
         Self {
             reporter,
             table_numbers: source_routing::table_numbers(instance),
@@ -62,12 +63,12 @@ impl Routing {
     }
 
     /// Reads the tables again soon.
-    pub(super) fn mark_outdated(&mut self) {
+    pub(crate) fn mark_outdated(&mut self) {
         self.is_outdated = true;
     }
 
     /// When [`start_if_due`](Self::start_if_due) is due.
-    pub(super) fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         self.running.is_none().then(|| {
             self.read_at
                 + if self.is_outdated {
@@ -80,7 +81,7 @@ impl Routing {
 
     /// Starts a task that reads the kernel's tables and corrects the source routing, if that is
     /// due. The guard's loop continues meanwhile.
-    pub(super) fn start_if_due(&mut self, interfaces: &Interfaces) {
+    pub(crate) fn start_if_due(&mut self, interfaces: &Interfaces) {
         if self.deadline().is_some_and(|at| now() >= at) {
             self.read_at = now();
             self.is_outdated = false;
@@ -102,8 +103,8 @@ impl Routing {
 
     /// Waits for the running read of the kernel's tables, and stores its result. Never returns if
     /// none is running.
-    pub(super) async fn await_result(&mut self) {
-        let result = super::task_result(&mut self.running).await;
+    pub(crate) async fn await_result(&mut self) {
+        let result = task_result(&mut self.running).await;
         self.has_result = true;
         let failure = match result {
             Ok(survey) => {
@@ -122,7 +123,7 @@ impl Routing {
     }
 
     /// Removes the source routing rules and their routing tables, when the guard ends.
-    pub(super) async fn finish(&mut self, kernel: Kernel) {
+    pub(crate) async fn finish(&mut self, kernel: Kernel) {
         if self.running.is_some() {
             self.await_result().await;
         }
@@ -133,12 +134,12 @@ impl Routing {
     }
 
     /// Whether the kernel's routing tables have been read at least once.
-    pub(super) fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.has_result
     }
 
     /// The gateways behind an interface.
-    pub(super) fn gateways(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn gateways(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
         self.survey
             .gateways
             .iter()
@@ -147,7 +148,7 @@ impl Routing {
     }
 
     /// The kernel's neighbours on an interface.
-    pub(super) fn neighbours(&self, interface: u32) -> impl Iterator<Item = &Neighbour> {
+    pub(crate) fn neighbours(&self, interface: u32) -> impl Iterator<Item = &Neighbour> {
         self.survey
             .neighbours
             .iter()

@@ -1,19 +1,21 @@
-//! Keeps the [`spreading`] rules in force, and checks whether the packets that another node passes
+//! Keeps the spreading [`table`] in force, and checks whether the packets that another node passes
 //! on arrive.
+
+mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::interfaces::{AttachedVip, Interfaces};
-use super::reporter::Reporter;
+use self::table::{Link, SpreadVip};
 use super::tables::Tables;
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::interfaces::{AttachedVip, Interfaces};
 use crate::guard::protocol::GuardConfig;
-use crate::guard::requests::PendingReply;
-use crate::guard::spreading::{self, Link, SpreadVip};
+use crate::guard::reporter::Reporter;
 use crate::netlink::nf_tables::keys;
 use crate::netlink::octets;
+use crate::netlink::requests::PendingReply;
 use chinthe_config::SpreadPorts;
 use chinthe_core::guard::{Part, Report, Shares, VipReport};
 use chinthe_core::timing::LEASE_RENEWAL;
@@ -30,7 +32,7 @@ const STEP: Duration = Duration::from_millis(50);
 
 /// Installs the rules that spread each VIP's clients over the nodes, and checks that packets passed
 /// to a peer arrive. No method waits for the kernel.
-pub(super) struct Spreading {
+pub(crate) struct Spreading {
     ports: Vec<SpreadPorts>,
     rule_lifetime: Duration,
     checks: BTreeMap<VipId, Check>,
@@ -40,7 +42,7 @@ pub(super) struct Spreading {
     /// What the installed nftables table contains, so that it is replaced only after a change.
     installed: Vec<SpreadVip>,
     /// Shares or interfaces may have changed since the rules were last compared with them.
-    pub(super) is_outdated: bool,
+    pub(crate) is_outdated: bool,
     step: CheckStep,
     step_at: Time,
 }
@@ -63,7 +65,7 @@ struct Check {
 }
 
 impl Spreading {
-    pub(super) fn new(config: &GuardConfig, tables: &mut Tables) -> Self {
+    pub(crate) fn new(config: &GuardConfig, tables: &mut Tables) -> Self {
         if config.vips.is_empty() {
             tables.set(Part::Spreading, None);
         }
@@ -83,7 +85,7 @@ impl Spreading {
         }
     }
 
-    pub(super) fn set_shares(&mut self, vip: VipId, shares: Shares) {
+    pub(crate) fn set_shares(&mut self, vip: VipId, shares: Shares) {
         self.awaits_shares = false;
         self.is_outdated = true;
         if let Some(check) = self.checks.get_mut(&vip) {
@@ -95,14 +97,14 @@ impl Spreading {
     }
 
     /// When [`maintain`](Self::maintain) is due.
-    pub(super) fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.installed.is_empty()).then_some(self.step_at)
     }
 
     /// Adapts the spreading rules to the shares and the interfaces, and takes the next step of the
     /// check. `drops_copies` says that the host's firewall drops the packets that this node passes
     /// on in a ring.
-    pub(super) fn maintain(
+    pub(crate) fn maintain(
         &mut self,
         drops_copies: bool,
         interfaces: &Interfaces,
@@ -133,7 +135,7 @@ impl Spreading {
             CheckStep::Send => {
                 tables
                     .requests
-                    .send(spreading::renewal(&name, &self.installed, self.rule_lifetime).encode());
+                    .send(table::renewal(&name, &self.installed, self.rule_lifetime).encode());
                 if self.send_checks(&vips, interfaces) {
                     self.step = CheckStep::Dump;
                     STEP
@@ -143,7 +145,7 @@ impl Spreading {
             }
             CheckStep::Dump => {
                 self.step = CheckStep::Read(
-                    spreading::dump_reached(&name).map(|dump| tables.requests.send(dump)),
+                    table::dump_reached(&name).map(|dump| tables.requests.send(dump)),
                 );
                 STEP
             }
@@ -189,7 +191,7 @@ impl Spreading {
         if vips != self.installed {
             let name = tables.name(Part::Spreading);
             let table = (!vips.is_empty())
-                .then(|| spreading::table(&name, &vips, &self.ports, self.rule_lifetime));
+                .then(|| table::table(&name, &vips, &self.ports, self.rule_lifetime));
             tables.set(Part::Spreading, table);
             self.installed = vips;
             // Discard the running round, because the new table has lost the replies that the old

@@ -7,10 +7,10 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
-use super::interfaces::Interfaces;
-use super::reporter::Reporter;
-use crate::guard::address::Batch;
-use crate::guard::clock::now;
+use crate::clock::now;
+use crate::guard::interfaces::Interfaces;
+use crate::guard::kernel::Batch;
+use crate::guard::reporter::Reporter;
 use chinthe_core::Time;
 use chinthe_core::guard::{GuardedVip, Report, count_recent};
 
@@ -20,16 +20,16 @@ const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
 /// Finds and removes VIP addresses that other programs have added on this machine.
-pub(super) struct ForeignAddresses {
+pub(crate) struct ForeignAddresses {
     reporter: Reporter,
     /// When the next search is due.
-    pub(super) check_at: Option<Time>,
+    pub(crate) check_at: Option<Time>,
     /// For each VIP, the recent times at which another program has added one of its addresses.
     additions: Vec<Vec<Time>>,
 }
 
 impl ForeignAddresses {
-    pub(super) fn new(reporter: Reporter, vips: usize) -> Self {
+    pub(crate) fn new(reporter: Reporter, vips: usize) -> Self {
         Self {
             reporter,
             check_at: Some(now()),
@@ -39,7 +39,7 @@ impl ForeignAddresses {
 
     /// Removes the VIP addresses that other programs have added, if a search is due. `socket` can
     /// be any socket: it is only used to look up the names of interfaces.
-    pub(super) async fn remove_if_due(
+    pub(crate) async fn remove_if_due(
         &mut self,
         vips: &[GuardedVip],
         interfaces: &Interfaces,

@@ -10,9 +10,10 @@ use std::time::Duration;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::task::JoinHandle;
 
-use super::reporter::Reporter;
-use crate::guard::clock::now;
-use crate::guard::sockets::Sockets;
+use super::sockets::Sockets;
+use crate::clock::now;
+use crate::guard::reporter::Reporter;
+use crate::netlink::requests::task_result;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report};
 use chinthe_core::{ConnectionList, TcpConnection, Time, VipId};
 use chinthe_wire::tcp;
@@ -42,7 +43,7 @@ struct Listing {
 }
 
 #[derive(Default)]
-pub(super) struct WaitingClients {
+pub(crate) struct WaitingClients {
     /// The thread that reads the sockets, because many connections take long.
     running: Option<JoinHandle<Listing>>,
     /// When the last listing began, and how long after that the next one is due.
@@ -57,7 +58,7 @@ pub(super) struct WaitingClients {
 
 impl WaitingClients {
     /// When [`maintain`](Self::maintain) is due.
-    pub(super) fn deadline(&self) -> Option<Time> {
+    pub(crate) fn deadline(&self) -> Option<Time> {
         if self.unreported.is_empty() {
             self.running
                 .is_none()
@@ -69,7 +70,7 @@ impl WaitingClients {
 
     /// If it is due, reports the next burst of connection lists, or starts to list the connections
     /// again when all are reported.
-    pub(super) fn maintain(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
+    pub(crate) fn maintain(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
         if self.deadline().is_none_or(|at| now() < at) {
             return;
         }
@@ -91,8 +92,8 @@ impl WaitingClients {
 
     /// Waits for the thread that lists the connections, and reports the counts at `local_ports`.
     /// Never returns if it isn't running.
-    pub(super) async fn await_listing(&mut self, reporter: &Reporter) {
-        let listing = super::task_result(&mut self.running).await;
+    pub(crate) async fn await_listing(&mut self, reporter: &Reporter) {
+        let listing = task_result(&mut self.running).await;
         self.interval = if listing.lists.len() > MANY_LISTS {
             ConnectionList::LONG_INTERVAL
         } else {
@@ -103,7 +104,7 @@ impl WaitingClients {
     }
 
     /// Sends a SYN-ACK to each client whose server is an address of a VIP that this node holds.
-    pub(super) fn reset(&mut self, list: &ConnectionList, vips: &[GuardedVip]) {
+    pub(crate) fn reset(&mut self, list: &ConnectionList, vips: &[GuardedVip]) {
         let is_held = |vip: &&GuardedVip| vip.config.id == list.vip && vip.has_hold();
         let Some(vip) = vips.iter().find(is_held) else {
             return;

@@ -26,7 +26,7 @@ const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 
 /// The sockets for ARP and ND on one interface.
-pub(super) struct Neighbours {
+pub(crate) struct Neighbours {
     /// The MAC address of the interface.
     mac: Mac,
     arp: AsyncFd<PacketSocket>,
@@ -46,7 +46,7 @@ pub(super) struct Neighbours {
 impl Neighbours {
     /// Opens the sockets. Needs a tokio runtime. Call [`set_sources`](Self::set_sources) before
     /// sending.
-    pub(super) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
+    pub(crate) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
         let arp = PacketSocket::open(interface, ETHERTYPE_ARP, &filter::arp(vips))?;
         let ndp = if vips.iter().any(IpAddr::is_ipv6) {
             let socket =
@@ -67,7 +67,7 @@ impl Neighbours {
     }
 
     /// Sets the MAC address and the own addresses of the interface, the preferred one first.
-    pub(super) fn set_sources(&mut self, mac: Mac, own: &[IpAddr]) {
+    pub(crate) fn set_sources(&mut self, mac: Mac, own: &[IpAddr]) {
         self.mac = mac;
         let ipv4 = own.iter().find_map(|address| match address {
             IpAddr::V4(address) => Some(*address),
@@ -86,7 +86,7 @@ impl Neighbours {
 
     /// Announces that this interface has `address`, by gratuitous ARP or an unsolicited neighbour
     /// advertisement.
-    pub(super) fn announce(&self, address: IpAddr) -> io::Result<()> {
+    pub(crate) fn announce(&self, address: IpAddr) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::announcement(address, self.mac), None),
             IpAddr::V6(address) => {
@@ -97,7 +97,7 @@ impl Neighbours {
 
     /// Sends an ARP request or neighbour solicitation for `address`, to see whether that machine is
     /// reachable. With `mac` it goes only to that MAC address.
-    pub(super) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+    pub(crate) fn ask(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => {
                 self.send_arp(&arp::request(address, self.own_ipv4, self.mac), mac)
@@ -111,7 +111,7 @@ impl Neighbours {
 
     /// Sends an ARP request or neighbour solicitation for `address` with `vip` as the sender, so
     /// that the machine learns the VIP's MAC address. With `mac` it goes only to that MAC address.
-    pub(super) fn ask_from(
+    pub(crate) fn ask_from(
         &self,
         vip: IpAddr,
         address: IpAddr,
@@ -134,7 +134,7 @@ impl Neighbours {
 
     /// Sends an ARP or ND probe, to find out whether another machine uses `address`. With `mac` it
     /// goes only to that MAC address.
-    pub(super) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
+    pub(crate) fn probe(&self, address: IpAddr, mac: Option<Mac>) -> io::Result<()> {
         match address {
             IpAddr::V4(address) => self.send_arp(&arp::probe(address, self.mac), mac),
             IpAddr::V6(address) => self.send_ndp(
@@ -145,7 +145,7 @@ impl Neighbours {
     }
 
     /// Sends the datagram of the [`spread_check`] to another node.
-    pub(super) fn send_spread_check(&self, vip: IpAddr, peer: Mac) -> io::Result<()> {
+    pub(crate) fn send_spread_check(&self, vip: IpAddr, peer: Mac) -> io::Result<()> {
         let ethertype = u16::from_be_bytes(Version::of(vip).ether_type);
         self.arp
             .get_ref()
@@ -154,7 +154,7 @@ impl Neighbours {
 
     /// Reads the queued ARP and ND packets. Returns which MAC addresses claim or probe which IP
     /// addresses, and whether more packets may be queued.
-    pub(super) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
+    pub(crate) fn read_packets(&self) -> (BTreeSet<(AddressUse, Mac)>, bool) {
         let mut packets = BTreeSet::new();
         let mut more = false;
         for socket in std::iter::once(&self.arp).chain(&self.ndp) {
@@ -166,7 +166,7 @@ impl Neighbours {
 
     /// Reads the queued ARP packets of all other machines. Returns the IP and MAC address of each
     /// sender.
-    pub(super) fn read_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
+    pub(crate) fn read_senders(&self) -> BTreeSet<(IpAddr, Mac)> {
         let mut packets = BTreeSet::new();
         self.all_arp.read_packets(&mut packets);
         let others = packets.into_iter().filter(|(_, mac)| *mac != self.mac);
@@ -178,7 +178,7 @@ impl Neighbours {
     }
 
     /// Ready if a packet has arrived.
-    pub(super) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<()> {
         for socket in std::iter::once(&self.arp).chain(&self.ndp) {
             if let Poll::Ready(ready) = socket.poll_read_ready(context) {
                 if let Ok(mut ready) = ready {

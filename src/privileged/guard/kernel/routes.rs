@@ -34,7 +34,7 @@ const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xc8);
 /// The interface index in a request that removes a route, whichever interface the route has.
 const ANY_INTERFACE: u32 = 0;
 /// The routing table for the routes of draining VIPs. The tables of the
-/// [`source_routing`](crate::guard::source_routing) have the following numbers.
+/// [`source_routing`](super::source_routing) have the following numbers.
 const DRAINING_TABLE: u32 = 7_780_000;
 /// The priorities of the two routing rules for each route of a draining VIP. They come before the
 /// rules of the source routing.
