@@ -361,7 +361,7 @@ impl GuardSupervisor {
             Report::LocalConnections(counts) => self.local_connections = counts,
             Report::Vip(..)
             | Report::Connections(_)
-            | Report::Copies { .. }
+            | Report::RingPackets { .. }
             | Report::DroppingChains(_)
             | Report::FenceInstalled
             | Report::Waiting

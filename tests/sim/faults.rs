@@ -786,7 +786,7 @@ fn draw_guard_fault(kind: usize, machine: usize, random: &mut Random) -> (Fault,
             let request = Some(random.pick(&[
                 Request::AddAddress,
                 Request::RemoveAddress,
-                Request::MoveRules,
+                Request::RingRules,
             ]));
             (
                 Fault::Refuse { machine, request },

@@ -51,7 +51,7 @@ pub(crate) struct GuardProcess {
     /// expired (A4).
     has_opened_late: bool,
     /// For each VIP whether it is hidden and whether it is moving, as last written to the kernel.
-    move_rules: Vec<(bool, bool)>,
+    ring_rules: Vec<(bool, bool)>,
     /// For each VIP: the latest end of a hold that the daemon has ordered.
     ordered_until: Vec<Time>,
     /// When the guard last had no action, in simulation time.
@@ -108,7 +108,7 @@ impl GuardProcess {
             renewal: None,
             has_fence: false,
             has_opened_late: false,
-            move_rules: Vec::new(),
+            ring_rules: Vec::new(),
             idle_at: starts_at,
             wakes_at: None,
             has_ended: false,
@@ -183,11 +183,11 @@ impl GuardProcess {
         }
     }
 
-    fn needed_move_rules(&self) -> impl Iterator<Item = (bool, bool)> {
+    fn needed_ring_rules(&self) -> impl Iterator<Item = (bool, bool)> {
         self.guard
             .vips()
             .iter()
-            .map(|vip| (vip.is_hidden(), vip.is_moving()))
+            .map(|vip| (vip.is_hidden(), vip.needs_ring_rules()))
     }
 
     /// Where the addresses of VIPs belong.
@@ -207,8 +207,8 @@ impl GuardProcess {
     /// Whether the process waits for the kernel during an action.
     fn waits_for_kernel(&self, action: &GuardAction) -> bool {
         match action {
-            GuardAction::UpdateMoveRules => {
-                !self.needed_move_rules().eq(self.move_rules.iter().copied())
+            GuardAction::UpdateRingRules => {
+                !self.needed_ring_rules().eq(self.ring_rules.iter().copied())
             }
             GuardAction::OpenFence(_)
             | GuardAction::ExtendFence(_)
@@ -545,8 +545,8 @@ impl World {
                 self.remove(index, process, vips, Entry::LoopbackAddress);
             }
             GuardAction::Renew(vips) => self.renew(index, process, &vips, decided_at),
-            GuardAction::UpdateMoveRules if process.waits_for_kernel(&action) => {
-                self.write_move_rules(index, process);
+            GuardAction::UpdateRingRules if process.waits_for_kernel(&action) => {
+                self.write_ring_rules(index, process);
             }
 
             GuardAction::InstallFence if self.common.fenced => {
@@ -618,7 +618,7 @@ impl World {
                 }
             }
             GuardAction::Exit => process.has_ended = true,
-            GuardAction::UpdateMoveRules
+            GuardAction::UpdateRingRules
             | GuardAction::ResetConnections(_)
             | GuardAction::InstallFence
             | GuardAction::OpenFence(_)
@@ -725,7 +725,7 @@ impl World {
         let now = self.now;
         let local = self.local(index);
         let leases = process.entries(vips);
-        self.write_move_rules(index, process);
+        self.write_ring_rules(index, process);
         let kernel = &mut self.machines[index].kernel;
         for (vip, _) in leases
             .iter()
@@ -762,17 +762,17 @@ impl World {
         }
     }
 
-    fn write_move_rules(&mut self, index: usize, process: &mut GuardProcess) {
+    fn write_ring_rules(&mut self, index: usize, process: &mut GuardProcess) {
         let local = self.local(index);
-        if self.refuses(index, process, Request::MoveRules) {
-            process.move_rules.clear();
+        if self.refuses(index, process, Request::RingRules) {
+            process.ring_rules.clear();
             return process
                 .guard
-                .handle(guard::GuardEvent::MoveRulesRefused, local);
+                .handle(guard::GuardEvent::RingRulesRefused, local);
         }
-        process.move_rules = process.needed_move_rules().collect();
-        for (vip, address) in process.addresses_of(0..process.move_rules.len()) {
-            let (is_hidden, _) = process.move_rules[vip];
+        process.ring_rules = process.needed_ring_rules().collect();
+        for (vip, address) in process.addresses_of(0..process.ring_rules.len()) {
+            let (is_hidden, _) = process.ring_rules[vip];
             self.machines[index].kernel.set(
                 address,
                 Entry::Hidden,

@@ -32,7 +32,7 @@ pub(crate) struct Kernel {
 pub(crate) enum Request {
     AddAddress,
     RemoveAddress,
-    MoveRules,
+    RingRules,
 }
 
 /// What the kernel has for a VIP until a timer ends it.

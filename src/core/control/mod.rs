@@ -212,13 +212,13 @@ impl Core {
             Input::NotDraining { vip } => self.with_vip(vip, now, |vip, _| vip.end_draining()),
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {
-                    vip.membership.is_refused = is_refused;
+                    vip.ring_view.is_refused = is_refused;
                 }
             }
             Input::Reached { vip, is_reached } => {
                 effects.revision += 1;
                 self.with_vip(vip, now, |vip, _| {
-                    vip.membership.is_reached = Some(is_reached);
+                    vip.ring_view.is_reached = Some(is_reached);
                 });
             }
             Input::Neighbour { vip, address } => {
@@ -247,7 +247,7 @@ impl Core {
             Input::Link { vip, state, mac } => self.record_link(vip, state, mac, now),
             Input::Paused(late) => {
                 for vip in &mut self.vips {
-                    vip.membership.record_pause(late, &node.context(now));
+                    vip.ring_view.record_pause(late, &node.context(now));
                     vip.candidate.reach.record_pause(late, now);
                 }
             }

@@ -381,8 +381,8 @@ fn inherited_vips(
             fence_closes_at: core.node.fence_closes_at,
             term: vip.term(),
         });
-        let ring = vip.membership.ring;
-        let routed_until = vip.membership.routed_until;
+        let ring = vip.ring_view.ring;
+        let routed_until = vip.ring_view.routed_until;
         (
             vip.id(),
             Inherited {

@@ -56,7 +56,7 @@ pub enum GuardEvent {
     /// The kernel has finished [`GuardAction::Renew`]. The list has the VIPs for which it failed.
     Renewed(Vec<usize>),
     /// The kernel refuses the rules for draining VIPs.
-    MoveRulesRefused,
+    RingRulesRefused,
     /// A check has found the fence of a VIP open (true) or closed.
     FenceChecked(usize, bool),
     /// The previous guard process has left a draining VIP on the loopback interface.
@@ -108,8 +108,8 @@ pub enum GuardAction {
     /// Waits for [`GuardEvent::Renewed`].
     AwaitRenewal,
     /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and
-    /// [`GuardedVip::is_moving`].
-    UpdateMoveRules,
+    /// [`GuardedVip::needs_ring_rules`].
+    UpdateRingRules,
     /// Resets the TCP connections of all programs at the addresses of VIPs.
     ResetConnections(Vec<usize>),
 
@@ -315,7 +315,7 @@ impl Guard {
                     }
                 }
             }
-            GuardEvent::MoveRulesRefused => {
+            GuardEvent::RingRulesRefused => {
                 // End all draining. Without the firewall rules, this node would answer ARP requests
                 // for a VIP that it doesn't hold.
                 let draining = self.all(|vip| vip.is_draining);
@@ -491,7 +491,7 @@ impl Guard {
         // here. Without the ring's rules the kernel would reset their connections. So install the
         // rules now: a renewal would do so, too, but doesn't wait for the kernel.
         self.steps
-            .extend(has_new_ring.then_some(PlannedStep::Act(GuardAction::UpdateMoveRules)));
+            .extend(has_new_ring.then_some(PlannedStep::Act(GuardAction::UpdateRingRules)));
     }
 
     fn take_step(&mut self, step: PlannedStep, now: Time) {
@@ -567,7 +567,7 @@ impl Guard {
                     self.vips[*vip].is_draining = true;
                 }
                 self.then([
-                    PlannedStep::Act(GuardAction::UpdateMoveRules),
+                    PlannedStep::Act(GuardAction::UpdateRingRules),
                     PlannedStep::AddToLoopback(vips),
                 ]);
             }
@@ -670,7 +670,7 @@ impl Guard {
         let continued = without(&self.held(vips, now), &refused);
         let lost = without(vips, &continued);
         let start = [
-            GuardAction::UpdateMoveRules,
+            GuardAction::UpdateRingRules,
             GuardAction::Report(Report::Started),
             GuardAction::ReportInterfaces,
             GuardAction::InstallFence,
@@ -723,7 +723,7 @@ impl Guard {
         let drained = self.stop_draining(&vips);
         // Install the ring's rules before the addresses. Packets of the old holder's connections
         // arrive as early as those of new clients, and have to be passed on.
-        self.actions.push_back(GuardAction::UpdateMoveRules);
+        self.actions.push_back(GuardAction::UpdateRingRules);
         self.then([
             PlannedStep::AddAddresses(vips.clone()),
             PlannedStep::AddressesAdded { vips, drained },
@@ -765,12 +765,12 @@ impl Guard {
         let (draining, others) = vips.iter().partition(|vip| released[*vip]);
         self.then([
             // The rules hide a draining VIP before the loopback interface has it.
-            PlannedStep::Act(GuardAction::UpdateMoveRules),
+            PlannedStep::Act(GuardAction::UpdateRingRules),
             PlannedStep::AddToLoopback(draining),
             PlannedStep::Remove(vips, RemovalReason::Released),
             PlannedStep::Act(GuardAction::SendReports),
             PlannedStep::EndDraining(others),
-            PlannedStep::Act(GuardAction::UpdateMoveRules),
+            PlannedStep::Act(GuardAction::UpdateRingRules),
         ]);
     }
 
@@ -861,7 +861,7 @@ impl Guard {
             .iter()
             .any(|(vip, _)| self.vips[*vip].lingers_until.is_some())
         {
-            self.actions.push_back(GuardAction::UpdateMoveRules);
+            self.actions.push_back(GuardAction::UpdateRingRules);
         }
         let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
         // Keep the fence of a VIP whose address may still be on the loopback interface, after an
@@ -930,7 +930,7 @@ impl Guard {
         self.actions
             .extend(left_at.map(|left_at| GuardAction::Pause((left_at + LAST_COPIES).since(now))));
         self.actions
-            .extend([GuardAction::UpdateMoveRules, GuardAction::Exit]);
+            .extend([GuardAction::UpdateRingRules, GuardAction::Exit]);
     }
 
     /// Puts steps at the front of the queue, in the given order.
@@ -1024,7 +1024,7 @@ mod tests {
                 VipOrder::Announce { restart: true }
             ]),
             [
-                GuardAction::UpdateMoveRules,
+                GuardAction::UpdateRingRules,
                 GuardAction::Renew(vec![0]),
                 GuardAction::Announce(vec![(0, false)])
             ]

@@ -170,7 +170,7 @@ pub enum Report {
         removed: bool,
     },
     /// Whether the packets that this node passes on in the ring of a VIP can leave it.
-    Copies {
+    RingPackets {
         /// The host's firewall drops the packets that this node passes on. False if they leave
         /// again, or no ring is left.
         are_dropped: bool,

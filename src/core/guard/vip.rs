@@ -119,7 +119,7 @@ impl GuardedVip {
     }
 
     /// Whether the VIP drains, here or on other nodes, or has just left this node.
-    pub fn is_moving(&self) -> bool {
+    pub fn needs_ring_rules(&self) -> bool {
         self.is_draining || self.left_at.is_some() || self.ring().next.is_some()
     }
 

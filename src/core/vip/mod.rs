@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use self::addition::Addition;
 use self::draining::{Draining, DrainingFacts};
-use self::ring::{Membership, RingRole};
+use self::ring::{RingRole, RingView};
 use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
 use crate::event::{Claimant, Output};
@@ -47,7 +47,7 @@ pub struct VipInstance {
     /// which a reload has added.
     addresses: Arc<[IpAddr]>,
     pub(crate) addition: Option<Addition>,
-    pub(crate) membership: Membership,
+    pub(crate) ring_view: RingView,
     /// Set while this node keeps the addresses without holding the VIP, because clients may be
     /// connected through it.
     draining: Option<Draining>,
@@ -86,7 +86,8 @@ pub(crate) struct SavedVip {
     election: SavedElection,
     addresses: Option<Vec<IpAddr>>,
     candidate: SavedCandidate,
-    membership: Membership,
+    #[serde(rename = "membership")]
+    ring_view: RingView,
     draining_since: Option<Time>,
     released: Option<(Time, Cause)>,
 }
@@ -106,7 +107,7 @@ impl VipInstance {
             addition: None,
             candidate: Candidate::new(settings),
             election: Election::after_term(last_term),
-            membership: Membership::default(),
+            ring_view: RingView::default(),
             draining: None,
             released: None,
             owes_resets: false,
@@ -127,7 +128,7 @@ impl VipInstance {
             election: self.election.save(&self.situation(context)),
             addresses: Some(self.addresses.to_vec()),
             candidate: self.candidate.save(),
-            membership: self.membership.clone(),
+            ring_view: self.ring_view.clone(),
             draining_since: self.draining.as_ref().map(|draining| draining.since),
             released: self.released,
         }
@@ -137,7 +138,7 @@ impl VipInstance {
         self.election = Election::restore(&saved.election);
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
-        self.membership = saved.membership;
+        self.ring_view = saved.ring_view;
         self.draining = saved.draining_since.map(Draining::new);
         if let Some(addresses) = saved.addresses {
             self.addresses = addresses.into();
@@ -273,7 +274,7 @@ impl VipInstance {
         self.update_draining(context);
         let role = self.role(context);
         let holder = self.holder(context);
-        self.membership.update(
+        self.ring_view.update(
             &self.candidate.settings,
             role,
             holder,
@@ -369,7 +370,7 @@ impl VipInstance {
             }
             return;
         }
-        if self.keeps_addresses() && self.membership.take_request(self.role(context), now) {
+        if self.keeps_addresses() && self.ring_view.take_request(self.role(context), now) {
             self.release(true, context);
         }
         self.owes_resets |= self.is_holding();
@@ -394,7 +395,7 @@ impl VipInstance {
             vip: &self.candidate.settings,
             ineligibility: self.candidate.ineligibility,
             holder,
-            ring_works: self.membership.works(),
+            ring_works: self.ring_view.works(),
         };
         if keeps_addresses {
             draining.restart(now);
@@ -417,7 +418,7 @@ impl VipInstance {
     /// with a route nothing is reset.
     fn reset_as_former_holder(&mut self, now: Time) {
         let vip = &self.candidate.settings;
-        let is_cut_off = !self.membership.works();
+        let is_cut_off = !self.ring_view.works();
         let is_over =
             |(at, _): &mut (Time, Cause)| is_cut_off || now.since(*at) >= vip.drain_timeout;
         let reset = Reset {
@@ -443,7 +444,7 @@ impl VipInstance {
     /// return, because their connections would then continue.
     fn reset_stranded_clients(&mut self) {
         let has_addresses = self.is_holding() || self.keeps_addresses() && self.is_draining();
-        let is_due = has_addresses && (self.has_reset_stranded || !self.membership.awaits_holder);
+        let is_due = has_addresses && (self.has_reset_stranded || !self.ring_view.awaits_holder);
         if !std::mem::replace(&mut self.has_reset_stranded, is_due) && is_due {
             self.outputs.push(Output::CountConnections {
                 vip: self.id(),
@@ -635,7 +636,7 @@ impl VipInstance {
     pub fn keeps_addresses(&self) -> bool {
         self.settings().is_all_active
             && self.candidate.ineligibility.is_none()
-            && !self.membership.is_refused
+            && !self.ring_view.is_refused
     }
 
     /// Whether the kernel has the addresses for open connections, without a hold.
@@ -662,22 +663,22 @@ impl VipInstance {
 
     /// This node's place in the ring of the nodes that have connections of the VIP.
     pub fn ring(&self) -> Ring {
-        self.membership.ring
+        self.ring_view.ring
     }
 
     /// How the guard spreads new connections over the nodes, and whose test packets it expects.
     pub fn shares(&self) -> &Shares {
-        &self.membership.shares
+        &self.ring_view.shares
     }
 
     /// The nodes that get new connections, this one included. Empty without `active = "all"`.
     pub fn serving_nodes(&self) -> &[MemberId] {
-        &self.membership.serving
+        &self.ring_view.serving
     }
 
     /// Whether the test packets of the node that would pass packets to this one fail to arrive.
     fn misses_packets(&self) -> bool {
-        self.shares().peer.is_some() && self.membership.is_reached == Some(false)
+        self.shares().peer.is_some() && self.ring_view.is_reached == Some(false)
     }
 
     /// Whether this node gets no share, because the packets that the holder spreads don't arrive.
@@ -688,7 +689,7 @@ impl VipInstance {
     /// Whether a planned move from this node resets connections that should continue.
     pub fn cannot_drain(&self) -> bool {
         let vip = self.settings();
-        vip.drains() && (self.membership.is_refused || !vip.is_all_active && self.misses_packets())
+        vip.drains() && (self.ring_view.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
     /// Why this node serves clients worse than another candidate; `None` if it doesn't. Such a node
@@ -781,7 +782,7 @@ impl VipInstance {
             draining_connections: self
                 .draining_connections()
                 .map(|count| u32::try_from(count).unwrap_or(u32::MAX)),
-            serves: self.membership.serves,
+            serves: self.ring_view.serves,
             failed_checks: own.count_failed_checks(context),
             address_answered: self.election.is_address_answered(),
             ineligibility: own.ineligibility,
@@ -811,7 +812,7 @@ impl VipInstance {
             ),
             (
                 self.is_in_ring(),
-                self.membership.serves,
+                self.ring_view.serves,
                 self.draining_connections().is_some(),
             ),
             (
@@ -849,7 +850,7 @@ impl VipInstance {
                 .as_ref()
                 .and_then(|addition| addition.election.deadline()),
             self.candidate.deadline(now),
-            self.membership.deadline,
+            self.ring_view.deadline,
             self.defends_at,
         ]
         .into_iter()

@@ -20,7 +20,7 @@
 //! only its network has paused, its connections continue.
 //!
 //! A hypervisor can drop the packets that nodes pass on, because their source is the client's
-//! address. So a node checks that before it needs the ring: see [`Membership::works`].
+//! address. So a node checks that before it needs the ring: see [`RingView::works`].
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// This node's state in the ring of one VIP: the chain of the nodes that have its connections.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Membership {
+pub(crate) struct RingView {
     /// Since when this node is in the ring.
     joined_at: Option<Time>,
     /// This node gets new connections. Only with `active = "all"`.
@@ -109,7 +109,7 @@ pub(super) struct RingRole {
     pub(super) failed_checks: u8,
 }
 
-impl Membership {
+impl RingView {
     /// Whether the ring works, so that connections can continue on this node while another one
     /// holds the VIP. Without a result of the test packets that is assumed; a later failure ends
     /// the draining.

@@ -285,7 +285,7 @@ impl Driver {
                     Report::Vip(vip, VipReport::Connections(connections)) => {
                         self.services.record_local_connections(vip, connections);
                     }
-                    Report::Copies { are_dropped } => {
+                    Report::RingPackets { are_dropped } => {
                         self.report.incidents.copies_dropped_at = are_dropped.then(clock::now);
                     }
                     Report::NetworkChanged => self.handle_network_change(),

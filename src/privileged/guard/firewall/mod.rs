@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
 use self::fence::{Fence, FencedVip, Table, numbers};
-use self::ring::{MoveRules, MovedAddress, Moves};
+use self::ring::{RingAddress, RingRules, RingTables};
 use crate::clock::now;
 use crate::forwarding::conntrack_setting;
 use crate::guard::interfaces::{Interface, Interfaces};
@@ -42,7 +42,7 @@ pub(crate) struct Firewall {
     table: TableName,
     pub(crate) fence: Fence,
     last_fence_report: Option<Report>,
-    pub(crate) move_rules: MoveRules,
+    pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
     /// The daemon has reported that no service has `forward = "kernel"`.
     is_forwarding_unused: bool,
@@ -60,7 +60,7 @@ impl Firewall {
             reporter,
             fence: Fence::open(config.timing, table.clone(), now()),
             last_fence_report: None,
-            move_rules: MoveRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner),
+            ring_rules: RingRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner),
             table,
             changes: watch_changes().and_then(async_socket).ok(),
             is_forwarding_unused: false,
@@ -161,31 +161,35 @@ impl Firewall {
                 .collect(),
             now(),
         );
-        self.move_rules.renew(self.moves(vips, interfaces));
+        self.ring_rules.renew(self.ring_tables(vips, interfaces));
     }
 
-    pub(crate) async fn update_move_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
         self.report_trial();
-        let moves = self.moves(guard.vips(), interfaces);
-        if let Err(error) = self.reporter.wait_for(self.move_rules.replace(moves)).await {
+        let tables = self.ring_tables(guard.vips(), interfaces);
+        if let Err(error) = self
+            .reporter
+            .wait_for(self.ring_rules.replace(tables))
+            .await
+        {
             self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
-            guard.handle(GuardEvent::MoveRulesRefused, now());
+            guard.handle(GuardEvent::RingRulesRefused, now());
         }
     }
 
     /// Reports whether the kernel has accepted the trial installation of the ring's rules, as soon
     /// as the result is known.
     fn report_trial(&mut self) {
-        if let Some(result) = self.move_rules.take_trial() {
+        if let Some(result) = self.ring_rules.take_trial() {
             self.reporter
                 .rejected(Part::Ring, "passing packets on", result.err());
         }
     }
 
-    fn moves(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
-        Moves {
-            is_reduced: self.move_rules.is_reduced,
-            ..moves(vips, interfaces)
+    fn ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
+        RingTables {
+            is_reduced: self.ring_rules.is_reduced,
+            ..ring_tables(vips, interfaces)
         }
     }
 
@@ -199,7 +203,7 @@ impl Firewall {
     /// service.
     fn remove_unused_forwarding(&self) {
         if self.is_forwarding_unused {
-            self.move_rules.remove_forwarding();
+            self.ring_rules.remove_forwarding();
         }
     }
 
@@ -228,7 +232,7 @@ impl Firewall {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
-        let own_ports = [self.fence.port(), self.move_rules.port()];
+        let own_ports = [self.fence.port(), self.ring_rules.port()];
         let changed = match &self.changes {
             Some(socket) if rules_changed => read_changes(
                 socket.get_ref(),
@@ -241,16 +245,17 @@ impl Firewall {
             self.remove_unused_forwarding();
         }
         self.report_trial();
-        let rules = &mut self.move_rules;
+        let rules = &mut self.ring_rules;
         if let Some(are_dropped) = rules.check_copies() {
-            self.reporter.add(&Report::Copies { are_dropped });
+            self.reporter.add(&Report::RingPackets { are_dropped });
         }
         if rules.has_refused_renewal() {
             rules.mark_as_unknown();
-            self.update_move_rules(guard, interfaces).await;
+            self.update_ring_rules(guard, interfaces).await;
         } else if ring::FAMILIES.iter().any(|family| changed.contains(family)) {
             rules.mark_as_unknown();
-            self.move_rules.renew(self.moves(guard.vips(), interfaces));
+            self.ring_rules
+                .renew(self.ring_tables(guard.vips(), interfaces));
         }
         let fence = &mut self.fence;
         for (vip, is_open) in fence.finished_check() {
@@ -297,28 +302,28 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
 
 /// Collects what the ring's nftables rules need to know about the VIPs that drain or whose packets
 /// are passed on.
-fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
-    let mut moves = Moves::default();
+fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
+    let mut tables = RingTables::default();
     for (at, vip) in vips.iter().enumerate() {
         let addresses = vip.config.addresses.iter();
         let interface = interfaces.of(at);
         if vip.is_hidden() {
-            moves
+            tables
                 .draining
                 .extend(addresses.clone().filter_map(|address| match address {
                     IpAddr::V4(address) => Some((*address, interface.arp_sender_for(*address))),
                     IpAddr::V6(_) => None,
                 }));
         }
-        if vip.is_moving() {
-            moves.has_tracked_bridge |= interface
+        if vip.needs_ring_rules() {
+            tables.has_tracked_bridge |= interface
                 .open
                 .as_ref()
                 .is_some_and(|open| open.link.is_bridge);
             let is_closed = vip.is_draining && !vip.config.is_all_active;
-            moves
+            tables
                 .addresses
-                .extend(addresses.map(|address| MovedAddress {
+                .extend(addresses.map(|address| RingAddress {
                     vip: *address,
                     ring: vip.ring(),
                     is_hidden: vip.is_hidden(),
@@ -328,12 +333,12 @@ fn moves(vips: &[GuardedVip], interfaces: &Interfaces) -> Moves {
                 }));
         }
     }
-    moves.has_tracked_bridge =
-        moves.has_tracked_bridge && conntrack_setting("nf_conntrack_count") > Some(0);
-    if !moves.addresses.is_empty() {
-        moves.own_macs.extend(interfaces.own_macs.values());
+    tables.has_tracked_bridge =
+        tables.has_tracked_bridge && conntrack_setting("nf_conntrack_count") > Some(0);
+    if !tables.addresses.is_empty() {
+        tables.own_macs.extend(interfaces.own_macs.values());
     }
-    moves
+    tables
 }
 
 /// For each of the `chosen` VIPs: its number in the fence's table, and how long the fence has to

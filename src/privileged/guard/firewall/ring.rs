@@ -156,11 +156,11 @@ pub(crate) const fn first_ttl(steps: u8) -> u8 {
 
 /// The state from which the ring's nftables tables are built.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Moves {
+pub(crate) struct RingTables {
     /// The IPv4 addresses that drain on this node, each with the sender address that replaces it in
     /// ARP requests.
     pub(crate) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
-    pub(crate) addresses: Vec<MovedAddress>,
+    pub(crate) addresses: Vec<RingAddress>,
     /// The MAC addresses of all interfaces of this machine.
     pub(crate) own_macs: BTreeSet<Mac>,
     /// The kernel refuses the rules that pass packets on, so the tables contain only the other
@@ -172,7 +172,7 @@ pub(crate) struct Moves {
 
 /// An address of a VIP that has a ring, drains here, or has just left this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MovedAddress {
+pub(crate) struct RingAddress {
     pub(crate) vip: IpAddr,
     pub(crate) ring: Ring,
     /// This node has the address without holding the VIP, so it must not answer ARP or ND for it.
@@ -188,7 +188,7 @@ pub(crate) struct MovedAddress {
 /// the ring's number of steps.
 type Rings = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
 
-impl Moves {
+impl RingTables {
     /// A state whose tables contain all kinds of rules and match no packet, to test whether the
     /// kernel accepts them.
     fn example() -> Self {
@@ -202,7 +202,7 @@ impl Moves {
         Self {
             draining: vec![(nowhere, nowhere)],
             addresses: addresses
-                .map(|vip| MovedAddress {
+                .map(|vip| RingAddress {
                     vip,
                     ring,
                     is_hidden: true,
@@ -215,10 +215,10 @@ impl Moves {
         }
     }
 
-    fn addresses_in(&self, family: Family) -> impl Iterator<Item = &MovedAddress> {
+    fn addresses_in(&self, family: Family) -> impl Iterator<Item = &RingAddress> {
         self.addresses
             .iter()
-            .filter(move |moved| moved.vip.is_ipv6() == (family == Family::Ipv6))
+            .filter(move |address| address.vip.is_ipv6() == (family == Family::Ipv6))
     }
 
     fn has_table(&self, family: Family) -> bool {
@@ -233,12 +233,12 @@ impl Moves {
     /// a change of this result needs new rules; everything else is in sets.
     fn rings(&self, family: Family) -> Rings {
         let mut rings = Rings::new();
-        for moved in self.addresses_in(family) {
-            if let Some(next) = moved.ring.next {
+        for address in self.addresses_in(family) {
+            if let Some(next) = address.ring.next {
                 rings
-                    .entry((next, moved.ring.steps))
+                    .entry((next, address.ring.steps))
                     .or_default()
-                    .push((moved.vip, moved.interface));
+                    .push((address.vip, address.interface));
             }
         }
         rings
@@ -310,20 +310,20 @@ impl Moves {
 /// The ring's IPv4 table with all kinds of rules, to probe the kernel's features. It matches no
 /// packet.
 pub(crate) fn example_table(name: &TableName) -> Batch {
-    Moves::example().table(name, Family::Ipv4, None, CHECK_LIFETIME)
+    RingTables::example().table(name, Family::Ipv4, None, CHECK_LIFETIME)
 }
 
 /// Adds a table with all kinds of rules, and removes it in the same transaction.
 fn trial(family: Family) -> Batch {
     let name = TableName::new("chinthe_trial");
-    let mut batch = Moves::example().table(&name, family, None, CHECK_LIFETIME);
+    let mut batch = RingTables::example().table(&name, family, None, CHECK_LIFETIME);
     batch.add(Operation::RemoveTable, &Attributes::new());
     batch
 }
 
 /// Installs and renews the ring's nftables tables, and checks that their copies of packets leave
 /// the host.
-pub(crate) struct MoveRules {
+pub(crate) struct RingRules {
     table: TableName,
     /// How long the rules apply without a renewal.
     lifetime: Duration,
@@ -332,7 +332,7 @@ pub(crate) struct MoveRules {
     spare_owner: Option<Arc<OwnedFd>>,
     /// The state from which the tables in the kernel were built. `None` if their content is
     /// unknown.
-    installed: Option<Moves>,
+    installed: Option<RingTables>,
     /// The answers to renewals that the kernel has not finished, or that were not read yet.
     renewals: Vec<PendingReply>,
     /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
@@ -350,14 +350,14 @@ pub(crate) struct MoveRules {
     pub(crate) is_reduced: bool,
 }
 
-impl MoveRules {
+impl RingRules {
     /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
     pub(crate) fn open(
         table: TableName,
         lifetime: Duration,
         spare_owner: Option<Arc<OwnedFd>>,
     ) -> Self {
-        let requests = Requests::start("moves", Some(NETFILTER));
+        let requests = Requests::start("ring", Some(NETFILTER));
         Self {
             table,
             lifetime,
@@ -400,40 +400,40 @@ impl MoveRules {
     }
 
     /// Replaces the ring's rules if they have changed. They are in force when this returns.
-    pub(crate) async fn replace(&mut self, moves: Moves) -> io::Result<()> {
-        if self.installed.as_ref() == Some(&moves) {
+    pub(crate) async fn replace(&mut self, tables: RingTables) -> io::Result<()> {
+        if self.installed.as_ref() == Some(&tables) {
             return Ok(());
         }
         self.renewals.clear();
-        let reply = self.send(&moves);
+        let reply = self.send(&tables);
         self.installed = None;
         if let Some(reply) = reply
             && reply.wait().await.and_then(Reply::accepted).is_err()
         {
             for family in FAMILIES {
                 let replacement = self.requests.send(
-                    moves
+                    tables
                         .table(&self.table, family, None, self.lifetime)
                         .after_removal()
                         .encode(),
                 );
-                if moves.has_table(family) {
+                if tables.has_table(family) {
                     replacement.wait().await?.accepted()?;
                 }
             }
         }
-        self.installed = Some(moves);
+        self.installed = Some(tables);
         Ok(())
     }
 
-    /// Renews the expiring elements of the ring's tables, and updates the rules to `moves`. Does
+    /// Renews the expiring elements of the ring's tables, and updates the rules to `tables`. Does
     /// not wait for the kernel.
-    pub(crate) fn renew(&mut self, moves: Moves) {
+    pub(crate) fn renew(&mut self, tables: RingTables) {
         for family in [Family::Ipv4, Family::Ipv6] {
             // Dump the sets `copied` and `sent` first, because the renewal empties them.
-            if moves
+            if tables
                 .addresses_in(family)
-                .any(|moved| moved.ring.next.is_some())
+                .any(|address| address.ring.next.is_some())
             {
                 let dump = |set| self.requests.send(dump_elements(family, &self.table, set));
                 self.dumps.push((family, ["copied", "sent"].map(dump)));
@@ -441,9 +441,9 @@ impl MoveRules {
                 self.misses[usize::from(family == Family::Ipv6)] = 0;
             }
         }
-        let reply = self.send(&moves);
+        let reply = self.send(&tables);
         self.renewals.extend(reply);
-        self.installed = Some(moves);
+        self.installed = Some(tables);
     }
 
     /// Whether the kernel has refused a renewal since the last call.
@@ -528,19 +528,19 @@ impl MoveRules {
 
     /// Rewrites the ring's tables that are needed, and removes the others. Returns the pending
     /// reply for the main tables that are or were in use, if there are any.
-    fn send(&self, moves: &Moves) -> Option<PendingReply> {
+    fn send(&self, tables: &RingTables) -> Option<PendingReply> {
         let installed = self.installed.as_ref();
         // The families that are in use share one request. Each other family gets a removal of its
         // own, which may fail because the kernel lacks that family.
         let (needed, mut others): (Vec<Family>, Vec<Family>) =
             FAMILIES.into_iter().partition(|family| {
-                moves.has_table(*family) || installed.is_some_and(|old| old.has_table(*family))
+                tables.has_table(*family) || installed.is_some_and(|old| old.has_table(*family))
             });
         others.retain(|_| installed.is_none());
         let send = |table: &TableName, families: &[Family]| {
             let tables: Vec<Batch> = families
                 .iter()
-                .map(|family| moves.table(table, *family, installed, self.lifetime))
+                .map(|family| tables.table(table, *family, installed, self.lifetime))
                 .collect();
             (!tables.is_empty()).then(|| {
                 let owner = self.spare_owner.clone().filter(|_| table.is_spare());
@@ -564,8 +564,8 @@ impl MoveRules {
 
 /// Builds the ARP table that keeps other machines from learning that this node has the address of a
 /// draining VIP.
-fn arp_table(table: &TableName, moves: &Moves, lifetime: Duration) -> Batch {
-    let draining = &moves.draining;
+fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batch {
+    let draining = &tables.draining;
     let mut batch = Batch::rewrite(
         Family::Arp,
         table,
@@ -587,7 +587,7 @@ fn arp_table(table: &TableName, moves: &Moves, lifetime: Duration) -> Batch {
     let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").drop());
-    let request = if moves.is_reduced {
+    let request = if tables.is_reduced {
         // Reduced rules can't rewrite the sender, so they drop the request. The kernel repeats it
         // with another sender when the VIP is gone.
         sender(Rule::new()).in_set("draining").drop()
@@ -1021,31 +1021,32 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
 fn add_sets(
     batch: &mut Batch,
     version: Version,
-    addresses: &[&MovedAddress],
+    addresses: &[&RingAddress],
     rings: &Rings,
     lifetime: Duration,
 ) {
-    let mut add = |name, has: fn(&MovedAddress) -> bool| {
+    let mut add = |name, has: fn(&RingAddress) -> bool| {
         let vips = version.elements(
             addresses
                 .iter()
-                .filter(|moved| has(moved))
-                .map(|moved| moved.vip),
+                .filter(|address| has(address))
+                .map(|address| address.vip),
         );
         batch.add_expiring_set(name, version.address, None, vips, lifetime);
     };
     add("moved", |_| true);
-    add("passed_on", |moved| moved.ring.next.is_some());
-    add("doubted", |moved| moved.ring.is_in_doubt);
-    add("hidden", |moved| moved.is_hidden);
-    add("closed", |moved| moved.open_ports.is_some());
-    add("on_link", |moved| {
-        moved.interface_name != interface_name(TUNNEL)
+    add("passed_on", |address| address.ring.next.is_some());
+    add("doubted", |address| address.ring.is_in_doubt);
+    add("hidden", |address| address.is_hidden);
+    add("closed", |address| address.open_ports.is_some());
+    add("on_link", |address| {
+        address.interface_name != interface_name(TUNNEL)
     });
-    let local_ports = addresses.iter().flat_map(|moved| {
-        let ports = moved.open_ports.iter().flatten();
+    let local_ports = addresses.iter().flat_map(|address| {
+        let ports = address.open_ports.iter().flatten();
         // Each part of a key is padded to four bytes.
-        ports.map(|port| element(&[&octets(moved.vip)[..], &port.to_be_bytes(), &[0; 2]].concat()))
+        ports
+            .map(|port| element(&[&octets(address.vip)[..], &port.to_be_bytes(), &[0; 2]].concat()))
     });
     batch.add_expiring_set(
         "local_ports",
@@ -1059,7 +1060,7 @@ fn add_sets(
     batch.add_dynamic_set("admitted", place, None);
     let places = addresses
         .iter()
-        .map(|moved| element(&[&octets(moved.vip)[..], &moved.interface_name].concat()));
+        .map(|address| element(&[&octets(address.vip)[..], &address.interface_name].concat()));
     batch.add_expiring_set("places", place, None, places, lifetime);
     for set in ["sent", "copied"] {
         batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);

@@ -94,7 +94,7 @@ impl GuardProcess {
             {
                 self.follow_interfaces(None).await;
             }
-            let drops_copies = self.firewall.move_rules.are_copies_dropped();
+            let drops_copies = self.firewall.ring_rules.are_copies_dropped();
             self.spreading.maintain(
                 drops_copies,
                 &self.interfaces,
@@ -266,7 +266,7 @@ impl GuardProcess {
                 leases.renew(&vips, guard, interfaces);
             }
             GuardAction::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
-            GuardAction::UpdateMoveRules => firewall.update_move_rules(guard, interfaces).await,
+            GuardAction::UpdateRingRules => firewall.update_ring_rules(guard, interfaces).await,
             GuardAction::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
 
             GuardAction::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,
@@ -306,7 +306,7 @@ impl GuardProcess {
             GuardAction::Resign(resignations) => self.peers.resign(resignations),
             GuardAction::Pause(time) => tokio::time::sleep(time).await,
             GuardAction::Exit => {
-                firewall.move_rules.finish().await;
+                firewall.ring_rules.finish().await;
                 self.tunnel.remove(&interfaces.kernel).await;
                 self.tables.remove().await;
                 self.routing.finish(interfaces.kernel.clone()).await;

@@ -91,11 +91,11 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         has_ended: false,
     };
     process.carry_out_actions().await;
-    process.firewall.move_rules.start_trial();
+    process.firewall.ring_rules.start_trial();
     if !inherits_holds && !process.has_ended {
         process
             .reporter
-            .wait_for(process.firewall.move_rules.finish())
+            .wait_for(process.firewall.ring_rules.finish())
             .await;
     }
     process.run(changes).await
