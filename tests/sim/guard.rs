@@ -187,13 +187,13 @@ impl GuardProcess {
         self.guard
             .vips()
             .iter()
-            .map(|vip| (vip.is_hidden(), vip.needs_ring_rules()))
+            .map(|vip| (vip.needs_hiding(), vip.needs_ring_rules()))
     }
 
     /// Where the addresses of VIPs belong.
     fn entries(&self, vips: &[usize]) -> Vec<(usize, Entry)> {
         let entry = |vip: &GuardedVip| {
-            if vip.is_draining {
+            if vip.is_hidden {
                 Entry::LoopbackAddress
             } else {
                 Entry::Address
@@ -523,7 +523,7 @@ impl World {
                             .handle(guard::GuardEvent::AddressMissing(vip), local);
                     }
                 }
-                let ended = all.filter(|vip| !process.guard.vips()[*vip].is_draining);
+                let ended = all.filter(|vip| !process.guard.vips()[*vip].is_hidden);
                 for (_, address) in process.addresses_of(ended) {
                     kernel.set(address, Entry::LoopbackAddress, None, now);
                 }

@@ -264,7 +264,7 @@ impl Core {
                 effects.advertise_now = true;
                 // A new guard has to renew the address lifetimes of the draining VIPs at once.
                 // Repeating the order to drain makes it do so.
-                for vip in self.vips.iter().filter(|vip| runs && vip.is_draining()) {
+                for vip in self.vips.iter().filter(|vip| runs && vip.is_hidden()) {
                     effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
                 }
             }

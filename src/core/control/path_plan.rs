@@ -253,7 +253,7 @@ impl Planner<'_> {
             .filter(|(.., vip)| !vip.in_ring);
         let own = vip.candidate.rank(self.context);
         match vip.candidate.ineligibility {
-            None if !vip.is_draining() => {
+            None if !vip.is_hidden() => {
                 able.filter(|other| Rank::of(other) > own).count() < CHECKING_NODES
             }
             None | Some(_) => able.next().is_none(),
@@ -419,7 +419,7 @@ impl Planner<'_> {
 /// Whether this node's packets to the VIP leave the machine: its kernel has the addresses neither
 /// for a hold nor for draining.
 fn is_elsewhere(vip: &VipInstance) -> bool {
-    vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.is_draining()
+    vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.is_hidden()
 }
 
 fn checked_services<'a>(

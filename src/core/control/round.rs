@@ -163,7 +163,7 @@ impl Round {
         now: Time,
     ) -> Option<RoundStep> {
         let since = core.node.stop?.since;
-        if core.vips().iter().any(VipInstance::is_draining) {
+        if core.vips().iter().any(VipInstance::is_hidden) {
             self.exit_at = Some(now + STOP_TIMEOUT);
             let is_due = now.since(since) > ARP_CONVERGENCE
                 && !std::mem::replace(&mut self.has_closed_listeners, true);

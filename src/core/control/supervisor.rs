@@ -387,7 +387,7 @@ fn inherited_vips(
             vip.id(),
             Inherited {
                 hold,
-                is_draining: vip.is_draining(),
+                is_hidden: vip.is_hidden(),
                 ring,
                 routed_until,
             },

@@ -55,11 +55,11 @@ pub enum GuardEvent {
     Finished(Vec<usize>),
     /// The kernel has finished [`GuardAction::Renew`]. The list has the VIPs for which it failed.
     Renewed(Vec<usize>),
-    /// The kernel refuses the rules for draining VIPs.
+    /// The kernel refuses the rules for hidden VIPs.
     RingRulesRefused,
     /// A check has found the fence of a VIP open (true) or closed.
     FenceChecked(usize, bool),
-    /// The previous guard process has left a draining VIP on the loopback interface.
+    /// The previous guard process has left a hidden VIP on the loopback interface.
     WasDraining(usize),
     /// The interface of a VIP lacks one of its addresses.
     AddressMissing(usize),
@@ -101,13 +101,13 @@ pub enum GuardAction {
     RemoveAddresses(Vec<usize>),
     /// Removes VIPs from the loopback interface. [`GuardEvent::Finished`] follows.
     RemoveFromLoopback(Vec<usize>),
-    /// Starts to renew the firewall rules for draining VIPs, and the fence and address lifetimes of
+    /// Starts to renew the firewall rules for hidden VIPs, and the fence and address lifetimes of
     /// these VIPs. Unless the list is empty, [`GuardEvent::Renewed`] follows, and
     /// [`GuardEvent::FenceChecked`] for each held VIP.
     Renew(Vec<usize>),
     /// Waits for [`GuardEvent::Renewed`].
     AwaitRenewal,
-    /// Adapts the rules for draining VIPs to [`GuardedVip::is_hidden`] and
+    /// Adapts the rules for hidden VIPs to [`GuardedVip::needs_hiding`] and
     /// [`GuardedVip::needs_ring_rules`].
     UpdateRingRules,
     /// Resets the TCP connections of all programs at the addresses of VIPs.
@@ -280,7 +280,7 @@ impl Guard {
                     .for_each(|vip| (vip.ring, vip.routed_until) = Default::default());
                 let held = self.all(|vip| vip.hold.is_some());
                 let moved = self.all(|vip| vip.hold.is_some() && !vip.config.is_owner);
-                let draining = self.all(|vip| vip.is_draining);
+                let draining = self.all(|vip| vip.is_hidden);
                 // Resign first, so that another node takes over at once. Then add the addresses to
                 // the loopback interface, hidden from ARP, because a reset can be sent only from an
                 // address that the kernel has.
@@ -318,7 +318,7 @@ impl Guard {
             GuardEvent::RingRulesRefused => {
                 // End all draining. Without the firewall rules, this node would answer ARP requests
                 // for a VIP that it doesn't hold.
-                let draining = self.all(|vip| vip.is_draining);
+                let draining = self.all(|vip| vip.is_hidden);
                 for vip in &draining {
                     self.report(*vip, VipReport::NotDraining);
                 }
@@ -559,22 +559,21 @@ impl Guard {
 
             PlannedStep::Release(released) => self.release(&released, now),
             PlannedStep::AddToLoopback(mut vips) => {
-                vips.retain(|vip| self.vips[*vip].is_draining);
+                vips.retain(|vip| self.vips[*vip].is_hidden);
                 self.act_for(vips, GuardAction::AddAddresses);
             }
             PlannedStep::Hide(vips) => {
                 for vip in &vips {
-                    self.vips[*vip].is_draining = true;
+                    self.vips[*vip].is_hidden = true;
                 }
                 self.then([
                     PlannedStep::Act(GuardAction::UpdateRingRules),
                     PlannedStep::AddToLoopback(vips),
                 ]);
             }
-            PlannedStep::Reset => self.act_for(
-                self.all(|vip| vip.is_draining),
-                GuardAction::ResetConnections,
-            ),
+            PlannedStep::Reset => {
+                self.act_for(self.all(|vip| vip.is_hidden), GuardAction::ResetConnections);
+            }
             PlannedStep::Unhide(vips) => {
                 let hidden = self.stop_draining(&vips);
                 self.remove_from_loopback(hidden);
@@ -660,7 +659,7 @@ impl Guard {
         self.vips
             .iter_mut()
             .for_each(|vip| vip.forget_past_moves(now));
-        let vips = self.all(|vip| vip.is_held(now) || vip.is_draining);
+        let vips = self.all(|vip| vip.is_held(now) || vip.is_hidden);
         self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
         self.actions.push_back(GuardAction::Renew(vips));
     }
@@ -750,21 +749,21 @@ impl Guard {
     fn release(&mut self, released: &BTreeMap<usize, bool>, now: Time) {
         for (at, drain) in released {
             let vip = &mut self.vips[*at];
-            if vip.hold.is_some() || vip.is_draining {
+            if vip.hold.is_some() || vip.is_hidden {
                 vip.left_at = Some(now);
             }
-            // A draining VIP is hidden from ARP. That is impossible for an address owner, whose own
+            // A hidden VIP is hidden from ARP. That is impossible for an address owner, whose own
             // address it is.
             if *drain && vip.config.is_owner {
                 self.report(*at, VipReport::NotDraining);
             } else {
-                vip.is_draining |= drain;
+                vip.is_hidden |= drain;
             }
         }
         let vips: Vec<usize> = released.keys().copied().collect();
         let (draining, others) = vips.iter().partition(|vip| released[*vip]);
         self.then([
-            // The rules hide a draining VIP before the loopback interface has it.
+            // The rules hide a hidden VIP before the loopback interface has it.
             PlannedStep::Act(GuardAction::UpdateRingRules),
             PlannedStep::AddToLoopback(draining),
             PlannedStep::Remove(vips, RemovalReason::Released),
@@ -779,7 +778,7 @@ impl Guard {
     fn stop_draining(&mut self, vips: &[usize]) -> Vec<usize> {
         vips.iter()
             .copied()
-            .filter(|vip| std::mem::take(&mut self.vips[*vip].is_draining))
+            .filter(|vip| std::mem::take(&mut self.vips[*vip].is_hidden))
             .collect()
     }
 
@@ -804,23 +803,23 @@ impl Guard {
             let term = vip.hold.take().map(|hold| hold.term);
             vip.ended_term = term.or(vip.ended_term);
             ended.push((*at, term));
-            // The kernel removes the route to the subnet together with the address. A draining VIP
+            // The kernel removes the route to the subnet together with the address. A hidden VIP
             // still needs that route, and IPv6 VIPs share it. So make the renewal due, which
             // restores it.
             if vip
                 .config
                 .subnets
                 .iter()
-                .any(|(address, _)| vip.is_draining || address.is_ipv6())
+                .any(|(address, _)| vip.is_hidden || address.is_ipv6())
             {
                 self.renewal_due = now;
             }
         }
         // Close the fence first. That works at once, while the removal of addresses can wait for
-        // the kernel's lock on the network configuration. Draining VIPs need no fence, because they
+        // the kernel's lock on the network configuration. Hidden VIPs need no fence, because they
         // are hidden from ARP.
         self.act_for(
-            without(&vips, &self.all(|vip| vip.is_draining)),
+            without(&vips, &self.all(|vip| vip.is_hidden)),
             GuardAction::CloseFence,
         );
         self.then([
@@ -866,7 +865,7 @@ impl Guard {
         let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
         // Keep the fence of a VIP whose address may still be on the loopback interface, after an
         // earlier removal has failed.
-        let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_draining);
+        let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_hidden);
         self.act_for(
             without(&without(&all, &kept), &lingering),
             GuardAction::RemoveFence,
@@ -917,7 +916,7 @@ impl Guard {
     }
 
     /// Plans the end of the process. It removes the fence, unless that still silences an address.
-    /// It removes the rules for draining VIPs when other nodes have stopped passing packets here.
+    /// It removes the rules for hidden VIPs when other nodes have stopped passing packets here.
     fn exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
             self.actions.push_back(GuardAction::UninstallFence(None));

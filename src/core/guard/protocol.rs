@@ -40,10 +40,10 @@ pub struct Inherited {
     /// The hold, if this node has one.
     pub hold: Option<InheritedHold>,
     /// The kernel has the addresses without a hold.
-    pub is_draining: bool,
+    pub is_hidden: bool,
     /// This node's place in the VIP's ring; see [`VipOrder::SetRing`].
     pub ring: Ring,
-    /// Until when the route to a draining VIP is announced; see [`VipOrder::Route`].
+    /// Until when the route to a hidden VIP is announced; see [`VipOrder::Route`].
     pub routed_until: Option<Time>,
 }
 
@@ -76,7 +76,7 @@ pub enum VipOrder {
     /// Pass the packets of connections that this node doesn't have along this ring. There is no
     /// answer.
     SetRing(Ring),
-    /// Announce the route to a draining VIP until this time, or not any more. There is no answer.
+    /// Announce the route to a hidden VIP until this time, or not any more. There is no answer.
     Route { until: Option<Time> },
     /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just
     /// begun starts again.

@@ -57,7 +57,7 @@ pub struct GuardedVip {
     pub(super) ended_term: Option<u32>,
     /// This node has connections of the VIP without holding it: the kernel has the addresses on the
     /// loopback interface.
-    pub is_draining: bool,
+    pub is_hidden: bool,
     /// When this node released the VIP or ended its draining, as long as packets for it can still
     /// arrive.
     pub(super) left_at: Option<Time>,
@@ -82,14 +82,14 @@ impl GuardedVip {
     pub(super) fn new(config: GuardVip, leased_until: Time, now: Time) -> Self {
         let Inherited {
             hold,
-            is_draining,
+            is_hidden,
             ring,
             routed_until,
         } = config.inherited;
         Self {
             hold: hold.map(|hold| Hold::inherit(hold, leased_until, now)),
             ended_term: None,
-            is_draining: is_draining && hold.is_none() && !config.is_owner,
+            is_hidden: is_hidden && hold.is_none() && !config.is_owner,
             left_at: None,
             lingers_until: None,
             ring,
@@ -113,20 +113,20 @@ impl GuardedVip {
     }
 
     /// Whether the kernel has the addresses, but must not answer ARP requests for them.
-    pub fn is_hidden(&self) -> bool {
-        self.is_draining
+    pub fn needs_hiding(&self) -> bool {
+        self.is_hidden
             || self.lingers_until.is_some() && self.hold.is_none() && !self.config.is_owner
     }
 
     /// Whether the VIP drains, here or on other nodes, or has just left this node.
     pub fn needs_ring_rules(&self) -> bool {
-        self.is_draining || self.left_at.is_some() || self.ring().next.is_some()
+        self.is_hidden || self.left_at.is_some() || self.ring().next.is_some()
     }
 
     /// This node's place in the VIP's ring. A node that neither holds nor drains the VIP is in no
     /// ring.
     pub fn ring(&self) -> Ring {
-        if self.hold.is_some() || self.is_draining {
+        if self.hold.is_some() || self.is_hidden {
             self.ring
         } else {
             Ring::default()
@@ -136,7 +136,7 @@ impl GuardedVip {
     /// Whether the VIP's interface has the addresses without a hold, so that the route stays
     /// announced.
     pub fn is_routed_without_hold(&self) -> bool {
-        self.is_draining && self.routed_until.is_some()
+        self.is_hidden && self.routed_until.is_some()
     }
 
     /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no
@@ -156,7 +156,7 @@ impl GuardedVip {
     /// Whether the kernel has leases or rules for the VIP.
     pub(super) fn needs_renewal(&self) -> bool {
         self.hold.is_some()
-            || self.is_draining
+            || self.is_hidden
             || self.left_at.is_some()
             || self.lingers_until.is_some()
     }
@@ -207,7 +207,7 @@ impl GuardedVip {
         // While the VIP drains here, the kernel drops ICMP replies from its address, because that
         // is a local one. So assume a reply. If that delays a takeover for long, the daemon ends
         // the draining (R16 of `PROTOCOL.md`).
-        self.is_draining || is_within(self.ping_answered_at, PING_VALIDITY, now)
+        self.is_hidden || is_within(self.ping_answered_at, PING_VALIDITY, now)
     }
 
     /// Records that another machine has probed the VIP.

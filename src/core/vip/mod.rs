@@ -343,12 +343,12 @@ impl VipInstance {
         if is_planned || self.keeps_addresses() {
             self.draining
                 .get_or_insert_with(|| Draining::new(context.now));
-        } else if self.state() == VipState::Active && !self.is_draining() {
+        } else if self.state() == VipState::Active && !self.is_hidden() {
             self.draining =
                 Draining::unplanned(self.settings(), self.candidate.ineligibility, context);
         }
         self.order(VipOrder::Release {
-            drain: self.is_draining(),
+            drain: self.is_hidden(),
         });
     }
 
@@ -380,7 +380,7 @@ impl VipInstance {
             return;
         }
         let holder = self.holder(context).filter(|id| *id != context.me);
-        if self.owes_resets && holder.is_some() && !self.is_draining() {
+        if self.owes_resets && holder.is_some() && !self.is_hidden() {
             // Another node has taken the VIP while this one hung or paused. Clients that wait on
             // connections to this node don't know that, so take the addresses back, hidden, just to
             // reset them.
@@ -443,7 +443,7 @@ impl VipInstance {
     /// programs that are connected to the VIP on another node. That waits while a silent holder may
     /// return, because their connections would then continue.
     fn reset_stranded_clients(&mut self) {
-        let has_addresses = self.is_holding() || self.keeps_addresses() && self.is_draining();
+        let has_addresses = self.is_holding() || self.keeps_addresses() && self.is_hidden();
         let is_due = has_addresses && (self.has_reset_stranded || !self.ring_view.awaits_holder);
         if !std::mem::replace(&mut self.has_reset_stranded, is_due) && is_due {
             self.outputs.push(Output::CountConnections {
@@ -640,7 +640,7 @@ impl VipInstance {
     }
 
     /// Whether the kernel has the addresses for open connections, without a hold.
-    pub fn is_draining(&self) -> bool {
+    pub fn is_hidden(&self) -> bool {
         self.draining.is_some()
     }
 
@@ -703,7 +703,7 @@ impl VipInstance {
             mac: self.candidate.mac,
             holds: self.holds_or_acquires(),
             held_since: self.election.hold().map(|(since, _)| since),
-            is_draining: self.is_draining(),
+            is_hidden: self.is_hidden(),
             is_worse: self.lasting_disadvantage().is_some(),
             may_be_worse: self.candidate.possible_disadvantage(context).is_some(),
             is_candidate: self.candidate.ineligibility.is_none(),
@@ -746,7 +746,7 @@ impl VipInstance {
     pub(crate) fn is_passive(&self) -> bool {
         self.state() != VipState::Active
             && !self.election.is_attempting()
-            && !(self.settings().is_all_active && self.is_draining())
+            && !(self.settings().is_all_active && self.is_hidden())
     }
 
     /// This VIP's entry in this node's advertisement.

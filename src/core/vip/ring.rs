@@ -98,7 +98,7 @@ pub(super) struct RingRole {
     /// When this node's hold has begun.
     pub(super) held_since: Option<Time>,
     /// This node's kernel has the addresses without a hold.
-    pub(super) is_draining: bool,
+    pub(super) is_hidden: bool,
     pub(super) is_candidate: bool,
     /// Another candidate serves clients better.
     pub(super) is_worse: bool,
@@ -123,7 +123,7 @@ impl RingView {
             self.requested_at = None;
             return false;
         }
-        let is_due = !role.is_draining
+        let is_due = !role.is_hidden
             && self
                 .requested_at
                 .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
@@ -155,7 +155,7 @@ impl RingView {
         outputs: &mut Vec<Output>,
     ) {
         let now = context.now;
-        let is_member = role.holds || role.is_draining;
+        let is_member = role.holds || role.is_hidden;
         self.joined_at = is_member.then(|| self.joined_at.unwrap_or(now));
         self.deadline = None;
         self.awaits_holder = false;
@@ -222,7 +222,7 @@ impl RingView {
         let members = context.members;
         let holders = members
             .holders(vip)
-            .filter(|(.., vip)| !vip.in_ring && (role.holds || role.is_draining));
+            .filter(|(.., vip)| !vip.in_ring && (role.holds || role.is_hidden));
         let in_ring = members
             .has_ring(vip)
             .then(|| members.advertising(vip).filter(|(.., vip)| vip.in_ring));
@@ -402,9 +402,9 @@ fn peer(
     // Only a node that has the addresses runs the test. A plain backup must send nothing from the
     // VIP's address, because some switches learn from such packets.
     let is_checked = if vip.is_all_active {
-        vip.checks_spreading && role.is_draining && !role.holds
+        vip.checks_spreading && role.is_hidden && !role.holds
     } else {
-        vip.drains() && (role.holds || role.is_draining)
+        vip.drains() && (role.holds || role.is_hidden)
     };
     let is_peer = |(id, member, other): &Advertising<'_>| {
         // A node that an operator has drained still counts as the peer, so that the test's result

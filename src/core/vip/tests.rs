@@ -307,9 +307,9 @@ fn a_draining_node_that_gets_replies_for_the_stale_time_ends_its_draining_and_ca
     node.other = None;
     node.answered_by = Some((LOWER_MAC, true));
     node.run_for(node.core.timing().stale_time());
-    assert!(node.core.vips()[0].is_draining());
+    assert!(node.core.vips()[0].is_hidden());
     node.run_for(INTERVAL * 5);
-    assert!(!node.core.vips()[0].is_draining());
+    assert!(!node.core.vips()[0].is_hidden());
     node.answered_by = Some((LOWER_MAC, false));
     assert_eq!(
         node.time_until_active().as_secs(),

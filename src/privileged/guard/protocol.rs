@@ -143,7 +143,7 @@ mod tests {
                     fence_closes_at: Time::from_nanos(u64::MAX),
                     term: u32::MAX,
                 }),
-                is_draining: false,
+                is_hidden: false,
                 ring: Ring {
                     next: Some(Mac::default()),
                     steps: Ring::MAX_STEPS,

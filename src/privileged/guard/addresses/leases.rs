@@ -113,13 +113,13 @@ impl Leases {
             let mut addresses = vip.config.addresses.clone();
             // Leave out the addresses for which the interface is unusable, unless that is all of
             // them. In that case it is about to lose the VIP, or to get its own addresses back.
-            if (!vip.is_draining || vip.config.is_routed)
+            if (!vip.is_hidden || vip.config.is_routed)
                 && addresses.iter().any(|address| interface.can_have(*address))
             {
                 addresses.retain(|address| interface.can_have(*address));
             }
             for address in &addresses {
-                match (vip.is_draining, vip.config.is_routed) {
+                match (vip.is_hidden, vip.config.is_routed) {
                     (false, _) => batch.lease(interface.index(), *address),
                     (true, false) => batch.lease_on_loopback(*address),
                     (true, true) => {
@@ -233,7 +233,7 @@ impl Leases {
         for vip in vips {
             let guarded = &guard.vips()[*vip];
             self.routes.remove(guarded.config.id, false, &mut batch);
-            if !guarded.is_draining {
+            if !guarded.is_hidden {
                 self.routes.remove(guarded.config.id, true, &mut batch);
                 for address in guarded
                     .config
@@ -274,7 +274,7 @@ impl Leases {
                 continue;
             }
             if let Some(vip) = vip.filter(|_| found.interface == LOOPBACK) {
-                if guard.vips()[vip].is_draining && !guard.vips()[vip].config.is_routed {
+                if guard.vips()[vip].is_hidden && !guard.vips()[vip].config.is_routed {
                     continue;
                 }
                 // The earlier guard was draining this VIP, so the ring still passes its packets to

@@ -44,7 +44,7 @@ impl Connections {
                 let mut reset = *ordered.get(&vip.config.id)?;
                 // Reset stranded clients only while this node has the VIP's addresses. Without
                 // them, every working connection from this node to the holder would look stranded.
-                reset.stranded &= vip.has_hold() || vip.is_draining;
+                reset.stranded &= vip.has_hold() || vip.is_hidden;
                 // Don't reset programs' connections if the node holds the VIP again: the order is
                 // from before it got the VIP back.
                 reset.local_ports &= !vip.has_hold();

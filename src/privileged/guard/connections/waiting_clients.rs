@@ -76,7 +76,7 @@ impl WaitingClients {
         }
         if self.unreported.is_empty() {
             self.listed_at = now();
-            let present = vips.iter().filter(|vip| vip.has_hold() || vip.is_draining);
+            let present = vips.iter().filter(|vip| vip.has_hold() || vip.is_hidden);
             let present: Vec<_> = present.map(|vip| vip.config.clone()).collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
                 list_connections(&present)

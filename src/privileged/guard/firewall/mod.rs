@@ -307,7 +307,7 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
     for (at, vip) in vips.iter().enumerate() {
         let addresses = vip.config.addresses.iter();
         let interface = interfaces.of(at);
-        if vip.is_hidden() {
+        if vip.needs_hiding() {
             tables
                 .draining
                 .extend(addresses.clone().filter_map(|address| match address {
@@ -320,13 +320,13 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
                 .open
                 .as_ref()
                 .is_some_and(|open| open.link.is_bridge);
-            let is_closed = vip.is_draining && !vip.config.is_all_active;
+            let is_closed = vip.is_hidden && !vip.config.is_all_active;
             tables
                 .addresses
                 .extend(addresses.map(|address| RingAddress {
                     vip: *address,
                     ring: vip.ring(),
-                    is_hidden: vip.is_hidden(),
+                    is_hidden: vip.needs_hiding(),
                     open_ports: is_closed.then(|| vip.config.local_ports.clone()),
                     interface: interface.index(),
                     interface_name: interface.name_in_rules(),

@@ -3,7 +3,7 @@
 //!
 //! So connections continue on the old holder after a planned move, and it doesn't matter which of
 //! several serving nodes a packet reaches. The answers leave each node directly. On a node that
-//! doesn't hold the VIP it is *draining*: the kernel has the addresses on the loopback interface.
+//! doesn't hold the VIP it is *hidden*: the kernel has the addresses on the loopback interface.
 //!
 //! ```text
 //!             packets ┌──────┐ unknown ┌──────┐ unknown ┌──────┐
@@ -563,7 +563,7 @@ impl RingRules {
 }
 
 /// Builds the ARP table that keeps other machines from learning that this node has the address of a
-/// draining VIP.
+/// hidden VIP.
 fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batch {
     let draining = &tables.draining;
     let mut batch = Batch::rewrite(

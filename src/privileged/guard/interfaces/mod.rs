@@ -101,7 +101,7 @@ impl Interface {
         // Don't wait for a first IPv4 address if a VIP was already in use on this interface, or if
         // it is the tunnel, which gets no address from other programs.
         let is_ready = here()
-            .any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_draining || vip.is_routed);
+            .any(|vip| vip.inherited.hold.is_some() || vip.inherited.is_hidden || vip.is_routed);
         let waits_until = if is_ready {
             Time::ZERO
         } else {
@@ -197,7 +197,7 @@ impl Interface {
             .min()
     }
 
-    /// The sender address to put into ARP requests in place of a draining VIP: an own address of
+    /// The sender address to put into ARP requests in place of a hidden VIP: an own address of
     /// the same subnet, or else 0.0.0.0 (RFC 5227 section 1.1).
     pub(crate) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
         match self.own_address_beside(vip.into()) {

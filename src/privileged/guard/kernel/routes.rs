@@ -4,7 +4,7 @@
 //! its source, so the kernel removes it with the address. An IPv6 route has a lifetime, which the
 //! guard renews with the lease.
 //!
-//! A draining VIP keeps its routes for its open connections. But they must not take the node's
+//! A hidden VIP keeps its routes for its open connections. But they must not take the node's
 //! other packets, so they move to a table that only packets from the VIP use. Each route gets two
 //! rules:
 //!
@@ -33,10 +33,10 @@ pub(crate) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xc8);
 /// The interface index in a request that removes a route, whichever interface the route has.
 const ANY_INTERFACE: u32 = 0;
-/// The routing table for the routes of draining VIPs. The tables of the
+/// The routing table for the routes of hidden VIPs. The tables of the
 /// [`source_routing`](super::source_routing) have the following numbers.
-const DRAINING_TABLE: u32 = 7_780_000;
-/// The priorities of the two routing rules for each route of a draining VIP. They come before the
+const HIDDEN_TABLE: u32 = 7_780_000;
+/// The priorities of the two routing rules for each route of a hidden VIP. They come before the
 /// rules of the source routing.
 const RULE_PRIORITIES: [u32; 2] = [32_763, 32_764];
 
@@ -60,12 +60,12 @@ impl Routes {
             .of(vip.config.id)
             .filter(|route| addresses.contains(&route.source))
         {
-            let mut message = message(route, interface, table(vip.is_draining));
+            let mut message = message(route, interface, table(vip.is_hidden));
             message
                 .attributes
                 .extend(route.to.is_ipv6().then_some(batch.route_lifetime()));
             batch.add_route(*route, message);
-            if vip.is_draining {
+            if vip.is_hidden {
                 for rule in rules(route) {
                     batch.add_rule(ANY_ROUTE, rule);
                 }
@@ -73,18 +73,18 @@ impl Routes {
         }
     }
 
-    /// Removes a VIP's routes: with `is_draining` those in the table for draining VIPs, otherwise
+    /// Removes a VIP's routes: with `is_hidden` those in the table for hidden VIPs, otherwise
     /// those in the main table.
-    pub(crate) fn remove(&self, vip: VipId, is_draining: bool, batch: &mut Batch) {
+    pub(crate) fn remove(&self, vip: VipId, is_hidden: bool, batch: &mut Batch) {
         self.of(vip)
-            .for_each(|route| remove(route, is_draining, batch));
+            .for_each(|route| remove(route, is_hidden, batch));
     }
 
     pub(crate) fn remove_former(&self, batch: &mut Batch) {
-        for is_draining in [false, true] {
+        for is_hidden in [false, true] {
             self.former
                 .iter()
-                .for_each(|route| remove(route, is_draining, batch));
+                .for_each(|route| remove(route, is_hidden, batch));
         }
     }
 
@@ -96,21 +96,17 @@ impl Routes {
     }
 }
 
-fn remove(route: &Route, is_draining: bool, batch: &mut Batch) {
-    batch.remove_route(*route, message(route, ANY_INTERFACE, table(is_draining)));
-    if is_draining {
+fn remove(route: &Route, is_hidden: bool, batch: &mut Batch) {
+    batch.remove_route(*route, message(route, ANY_INTERFACE, table(is_hidden)));
+    if is_hidden {
         for rule in rules(route) {
             batch.remove_rule(ANY_ROUTE, rule);
         }
     }
 }
 
-fn table(is_draining: bool) -> u32 {
-    if is_draining {
-        DRAINING_TABLE
-    } else {
-        MAIN_TABLE
-    }
+fn table(is_hidden: bool) -> u32 {
+    if is_hidden { HIDDEN_TABLE } else { MAIN_TABLE }
 }
 
 fn rules(route: &Route) -> [RuleMessage; 2] {
@@ -125,7 +121,7 @@ fn rules(route: &Route) -> [RuleMessage; 2] {
     more_specific
         .attributes
         .push(RuleAttribute::SuppressPrefixLen(route.prefix.into()));
-    [more_specific, rule(DRAINING_TABLE, RULE_PRIORITIES[1])]
+    [more_specific, rule(HIDDEN_TABLE, RULE_PRIORITIES[1])]
 }
 
 fn message(route: &Route, interface: u32, table: u32) -> RouteMessage {
