@@ -102,6 +102,8 @@ pub enum Input {
     Listening { service: ServiceId, listening: bool },
     /// The result of [`Output::CountConnections`].
     ConnectionsCounted { vip: VipId, connections: u64 },
+    /// The guard has carried out these resets of [`Output::CountConnections`].
+    ResetConfirmed { vip: VipId, reset: Reset },
     /// The guard has listed some of this node's connections, for the other members.
     ConnectionsListed(ConnectionList),
     /// The kernel refuses what a VIP needs to drain, so its open connections have ended.
@@ -198,6 +200,7 @@ impl Input {
                 | Self::AddressAnswered { .. }
                 | Self::Addition { .. }
                 | Self::ConnectionsCounted { .. }
+                | Self::ResetConfirmed { .. }
                 | Self::ConnectionsListed(_)
                 | Self::Received { .. }
                 | Self::HealthChecked { .. }

@@ -38,7 +38,7 @@
 //! | `election` | the rules that keep a VIP on one node at most |
 //! | `node` | what all VIPs share, and whether this node may hold any |
 //! | `policy` | which node should hold a VIP |
-//! | `vip` | the record of one VIP, with its draining and its ring |
+//! | `vip` | the state machine of one VIP on this node (`vip/STATES.md`), and its ring |
 //! | `control` | [`Core`], the steps of a round, the supervision of guard and forwarder, `notify`, the state for a new daemon |
 
 mod model;

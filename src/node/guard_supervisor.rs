@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 
 use crate::setup::instance::Instance;
@@ -184,6 +185,10 @@ impl GuardSupervisor {
 
     /// Adds an order for a VIP to those that [`send_orders`](Self::send_orders) sends.
     pub(super) fn order_vip(&mut self, vip: VipId, order: VipOrder) {
+        if let VipOrder::Reset(_) = order {
+            // The first guard starts before the daemon has changed its user.
+            self.order(&Order::SetDaemonUser(geteuid().as_raw()));
+        }
         self.supervisor.record_order(&order, clock::now());
         self.order(&Order::Vip(vip, order));
     }

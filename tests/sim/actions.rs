@@ -52,8 +52,10 @@ impl World {
                 self.daemon_mut(index).order(vip, order, local);
             }
             Output::SharesChanged { .. } => {}
-            Output::CountConnections { vip, .. } => {
+            Output::CountConnections { vip, reset } => {
+                let local = self.local(index);
                 let daemon = self.daemon_mut(index);
+                daemon.order(vip, VipOrder::Reset(reset), local);
                 let connections = u64::from(now < daemon.connections_until[vip_index(vip)]);
                 daemon
                     .inputs
@@ -81,6 +83,12 @@ impl World {
                 });
                 self.daemon_mut(index).connections_until[vip_index(transition.vip)] =
                     now + self.common.drain_time;
+                if transition.to == VipState::Active {
+                    let hold = (self.daemon_mut(index).incarnation, transition.vip);
+                    self.machines[index]
+                        .kernel
+                        .record_hold(vip_index(transition.vip), Some(hold));
+                }
                 self.trace.transition(now, index, &transition);
             }
             Output::PoolsChanged

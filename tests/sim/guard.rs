@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{
-    self, Guard, GuardAction, GuardVip, GuardedVip, Report, VipOrder, VipReport,
+    self, Guard, GuardAction, GuardVip, GuardedVip, Report, Reset, VipOrder, VipReport,
 };
 use chinthe_core::timing::{FENCE_MARGIN, GUARD_HEARTBEAT, Timing};
 use chinthe_core::{LinkState, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::kernel::{Entry, Request};
-use crate::machine::{address_index, mac};
+use crate::machine::{address_index, mac, vip_index};
+use crate::states::Lag;
 use crate::steps::{Place, Step, name_of_action};
 use crate::world::{Arp, Event, Payload, World};
 
@@ -54,6 +55,8 @@ pub(crate) struct GuardProcess {
     ring_rules: Vec<(bool, bool)>,
     /// For each VIP: the latest end of a hold that the daemon has ordered.
     ordered_until: Vec<Time>,
+    /// For each VIP: how it differs from the core's state.
+    lags: Vec<Lag>,
     /// When the guard last had no action, in simulation time.
     idle_at: Time,
     /// When the process wakes up by itself, in simulation time.
@@ -95,6 +98,7 @@ impl GuardProcess {
         Self {
             id,
             addresses: vips.iter().map(indexes).collect(),
+            lags: vec![None; vips.len()],
             ordered_until: inherited.collect(),
             guard: Guard::new(vips, timing, local),
             stopped: false,
@@ -491,7 +495,13 @@ impl World {
         }
         let kernel = &mut self.machines[index].kernel;
         match action {
-            GuardAction::Report(report) => process.reports.push(report),
+            GuardAction::Report(report) => {
+                // An address owner and a kernel that refuses the rules can't reset later.
+                if let Report::Vip(vip, VipReport::NotDraining) = report {
+                    kernel.record_hold(vip_index(vip), None);
+                }
+                process.reports.push(report);
+            }
             GuardAction::SendReports => self.send_reports(index, process),
             GuardAction::ReportInterfaces => self.read_interface(index, process),
             GuardAction::ReadInterfaces => {
@@ -543,6 +553,20 @@ impl World {
             GuardAction::RemoveAddresses(vips) => self.remove(index, process, vips, Entry::Address),
             GuardAction::RemoveFromLoopback(vips) => {
                 self.remove(index, process, vips, Entry::LoopbackAddress);
+            }
+            GuardAction::ResetConnections(vips) => {
+                for (_, address) in process.addresses_of(vips) {
+                    kernel.reset(address, Reset::PROGRAMS);
+                }
+            }
+            GuardAction::CountConnections(vip, reset) => {
+                let guarded = &process.guard.vips()[vip];
+                let reset = guarded.applicable(reset);
+                for address in &process.addresses[vip] {
+                    kernel.reset(*address, reset);
+                }
+                let report = VipReport::Connections(reset, 0);
+                process.reports.push(Report::Vip(guarded.config.id, report));
             }
             GuardAction::Renew(vips) => self.renew(index, process, &vips, decided_at),
             GuardAction::UpdateRingRules if process.waits_for_kernel(&action) => {
@@ -619,7 +643,6 @@ impl World {
             }
             GuardAction::Exit => process.has_ended = true,
             GuardAction::UpdateRingRules
-            | GuardAction::ResetConnections(_)
             | GuardAction::InstallFence
             | GuardAction::OpenFence(_)
             | GuardAction::ExtendFence(_)
@@ -724,6 +747,9 @@ impl World {
     ) {
         let now = self.now;
         let local = self.local(index);
+        for (vip, lag) in process.guard.vips().iter().zip(&mut process.lags) {
+            self.check_state(index, vip, lag);
+        }
         let leases = process.entries(vips);
         self.write_ring_rules(index, process);
         let kernel = &mut self.machines[index].kernel;

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use chinthe_core::Time;
+use chinthe_core::guard::Reset;
 use chinthe_core::timing::Timing;
+use chinthe_core::{Time, VipId};
 
 use crate::random::Random;
 
@@ -55,6 +56,10 @@ struct Vip {
     ends: [Option<Time>; 6],
     /// When the kernel last stopped answering, in simulation time.
     silent_since: Time,
+    /// The clients on this machine were reset since it has had the address.
+    has_reset_stranded: bool,
+    /// The daemon and the VIP whose hold has admitted clients to all ports, until those are reset.
+    served_by: Option<(u64, VipId)>,
 }
 
 impl Kernel {
@@ -96,7 +101,30 @@ impl Kernel {
         self.update(vip, now);
     }
 
+    pub(crate) fn reset(&mut self, vip: usize, reset: Reset) {
+        let vip = &mut self.vips[vip];
+        vip.has_reset_stranded |= reset.stranded && vip.has_address();
+        vip.served_by.take_if(|_| reset.other_ports);
+    }
+
+    /// Whether clients on this machine hang, because the address has arrived after they connected.
+    pub(crate) fn has_stranded_clients(&self, vip: usize) -> bool {
+        self.vips[vip].has_address() && !self.vips[vip].has_reset_stranded
+    }
+
+    /// Records the daemon and the VIP of a new hold, which serves all ports.
+    pub(crate) fn record_hold(&mut self, vip: usize, hold: Option<(u64, VipId)>) {
+        self.vips[vip].served_by = hold;
+    }
+
+    /// Whether connections of this daemon's hold are still open at the ports of the holder.
+    pub(crate) fn has_connections_of(&self, vip: usize, hold: (u64, VipId)) -> bool {
+        self.vips[vip].served_by == Some(hold)
+    }
+
     fn update(&mut self, vip: usize, now: Time) {
+        let has_address = self.vips[vip].has_address();
+        self.vips[vip].has_reset_stranded &= has_address;
         if self.vips[vip].answers() != self.answers(vip) {
             self.answering ^= 1 << vip;
             if !self.answers(vip) {
@@ -171,9 +199,12 @@ impl Vip {
         self.has(Entry::FenceOpen) || self.has(Entry::FenceExtension)
     }
 
+    fn has_address(&self) -> bool {
+        self.has(Entry::Address) || self.has(Entry::LoopbackAddress)
+    }
+
     fn answers(&self) -> bool {
-        let has_address = self.has(Entry::Address) || self.has(Entry::LoopbackAddress);
         let is_blocked = self.has(Entry::Hidden) || self.has(Entry::Fenced) && !self.is_open();
-        has_address && !is_blocked
+        self.has_address() && !is_blocked
     }
 }

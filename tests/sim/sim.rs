@@ -50,6 +50,7 @@ mod scale;
 mod scenarios;
 mod search;
 mod splits;
+mod states;
 mod steps;
 mod sweep;
 mod takeover;

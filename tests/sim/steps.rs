@@ -158,7 +158,10 @@ impl World {
                     .filter(|vip| vip.state() != VipState::Active)
                     .map(|_| "hold"),
                 VipOrder::Release { .. } => Some("release"),
-                VipOrder::SetRing(_) | VipOrder::Route { .. } | VipOrder::Announce { .. } => None,
+                VipOrder::Reset(_)
+                | VipOrder::SetRing(_)
+                | VipOrder::Route { .. }
+                | VipOrder::Announce { .. } => None,
             },
             round::RoundStep::Sleep(_) => {
                 return std::mem::take(&mut self.daemon_mut(index).has_had_step).then_some("sleep");

@@ -6,10 +6,13 @@ use crate::guard::VipOrder;
 /// The answer of a guard that does at once what it is asked to do, on a network where no other
 /// machine has the address.
 pub fn ideal_answer(output: &Output) -> Option<Input> {
-    let Output::Order(vip, order) = *output else {
-        return None;
+    let (vip, order) = match *output {
+        Output::Order(vip, order) => (vip, order),
+        Output::CountConnections { vip, reset } => (vip, VipOrder::Reset(reset)),
+        _ => return None,
     };
     match order {
+        VipOrder::Reset(reset) => Some(Input::ResetConfirmed { vip, reset }),
         VipOrder::Hold { until, .. } => Some(Input::Held { vip, until }),
         VipOrder::Release { .. } => Some(Input::Released { vip }),
         VipOrder::Probe(_, requested_at) => Some(Input::AddressProbed {

@@ -201,7 +201,10 @@ impl Core {
             }
             Input::ConnectionsCounted { vip, connections } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| vip.record_count(connections));
+                self.with_vip(vip, now, |vip, _| vip.resets.record_count(connections));
+            }
+            Input::ResetConfirmed { vip, reset } => {
+                self.with_vip(vip, now, |vip, _| vip.resets.record_confirmation(reset));
             }
             Input::ConnectionsListed(list) => {
                 for (to, _) in node.members.alive_or_suspect(now) {
@@ -209,7 +212,7 @@ impl Core {
                     effects.push(Output::Send { to, message });
                 }
             }
-            Input::NotDraining { vip } => self.with_vip(vip, now, |vip, _| vip.end_draining()),
+            Input::NotDraining { vip } => self.with_vip(vip, now, VipInstance::record_refusal),
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {
                     vip.ring_view.is_refused = is_refused;
@@ -262,10 +265,12 @@ impl Core {
             Input::GuardRuns(runs) => {
                 node.guard_runs = runs;
                 effects.advertise_now = true;
-                // A new guard has to renew the address lifetimes of the draining VIPs at once.
-                // Repeating the order to drain makes it do so.
-                for vip in self.vips.iter().filter(|vip| runs && vip.is_hidden()) {
-                    effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
+                for vip in self.vips.iter_mut().filter(|_| runs) {
+                    vip.resets.repeat();
+                    // The repeated order makes a new guard renew hidden addresses at once.
+                    if vip.is_hidden() {
+                        effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
+                    }
                 }
             }
             Input::FenceInstalled => {

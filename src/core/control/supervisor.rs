@@ -105,7 +105,13 @@ impl Supervisor {
             // open, and only a guard can remove its addresses. So start one at once.
             (State::Missing { restart_at, .. }, VipOrder::Release { .. }) => *restart_at = now,
             (State::Missing { .. }, _)
-            | (_, VipOrder::Announce { .. } | VipOrder::SetRing(_) | VipOrder::Route { .. }) => {}
+            | (
+                _,
+                VipOrder::Announce { .. }
+                | VipOrder::SetRing(_)
+                | VipOrder::Route { .. }
+                | VipOrder::Reset(_),
+            ) => {}
             _ => self.has_unsent_orders = true,
         }
     }
@@ -196,7 +202,8 @@ impl Supervisor {
             VipReport::Gateway(answers) => Input::Gateway { vip, answers },
             VipReport::Reached(is_reached) => Input::Reached { vip, is_reached },
             VipReport::NotDraining => Input::NotDraining { vip },
-            VipReport::Announced { .. } | VipReport::Connections(_) => return None,
+            VipReport::Connections(reset, _) => Input::ResetConfirmed { vip, reset },
+            VipReport::Announced { .. } => return None,
         };
         match input {
             Input::Held { .. } => self.present.insert(vip),

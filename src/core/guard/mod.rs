@@ -112,6 +112,9 @@ pub enum GuardAction {
     UpdateRingRules,
     /// Resets the TCP connections of all programs at the addresses of VIPs.
     ResetConnections(Vec<usize>),
+    /// Starts to reset the connections that [`GuardedVip::applicable`] leaves of the order, and
+    /// reports [`VipReport::Connections`].
+    CountConnections(usize, Reset),
 
     /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`].
     InstallFence,
@@ -409,6 +412,7 @@ impl Guard {
         let (mut released, mut new, mut extended) =
             (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
         let mut probed_since_read = ADDRESSES_PER_READ;
+        let mut resets = Vec::new();
         let mut has_new_ring = false;
         for (id, order) in orders {
             // After a reload the daemon can give orders for VIPs that only the next guard process
@@ -465,6 +469,7 @@ impl Guard {
                         self.renewal_due = now;
                     }
                 }
+                VipOrder::Reset(reset) => resets.push(GuardAction::CountConnections(at, reset)),
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
                 // The report `Probed` promises the daemon that it has got all replies that arrived
                 // before its order. So read the replies before the first probe, and again before
@@ -492,6 +497,8 @@ impl Guard {
         // rules now: a renewal would do so, too, but doesn't wait for the kernel.
         self.steps
             .extend(has_new_ring.then_some(PlannedStep::Act(GuardAction::UpdateRingRules)));
+        // Resets come last, because they can leave only from an address that the kernel has.
+        self.steps.extend(resets.into_iter().map(PlannedStep::Act));
     }
 
     fn take_step(&mut self, step: PlannedStep, now: Time) {

@@ -76,6 +76,9 @@ pub enum VipOrder {
     /// Pass the packets of connections that this node doesn't have along this ring. There is no
     /// answer.
     SetRing(Ring),
+    /// Reset these connections of local programs. The guard answers `Connections`, which can take
+    /// long.
+    Reset(Reset),
     /// Announce the route to a hidden VIP until this time, or not any more. There is no answer.
     Route { until: Option<Time> },
     /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just
@@ -89,6 +92,7 @@ pub enum VipOrder {
 /// Which of a VIP's TCP connections on this node get a reset; by default none. The daemon ends the
 /// proxy's connections itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Reset {
     /// Reset the *stranded* clients: programs on this node that are connected to the VIP on another
     /// node. Now that this node has the address they would hang, because the kernel drops packets
@@ -115,6 +119,18 @@ impl std::ops::BitOrAssign for Reset {
         self.stranded |= other.stranded;
         self.local_ports |= other.local_ports;
         self.other_ports |= other.other_ports;
+    }
+}
+
+impl std::ops::BitAnd for Reset {
+    type Output = Self;
+
+    fn bitand(self, other: Self) -> Self {
+        Self {
+            stranded: self.stranded && other.stranded,
+            local_ports: self.local_ports && other.local_ports,
+            other_ports: self.other_ports && other.other_ports,
+        }
     }
 }
 
@@ -271,8 +287,8 @@ pub enum VipReport {
     /// Whether the test packets of [`Shares::peer`](super::Shares::peer), the node that would pass
     /// packets to this one, arrive here. Reported as soon as it is known, and after each change.
     Reached(bool),
-    /// How many connections of local programs remain at the VIP's addresses after the resets.
-    Connections(u64),
+    /// The guard has carried these resets out, and this many connections of local programs remain.
+    Connections(Reset, u64),
     /// The guard has announced the VIP.
     Announced {
         /// How many addresses could not be announced: first IPv4, then IPv6.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::protocol::{GuardVip, Inherited, InheritedHold, VipReport};
+use super::protocol::{GuardVip, Inherited, InheritedHold, Reset, VipReport};
 use super::ring::Ring;
 use crate::model::timing::FENCE_MARGIN;
 use crate::model::{Mac, Time};
@@ -121,6 +121,18 @@ impl GuardedVip {
     /// Whether the VIP drains, here or on other nodes, or has just left this node.
     pub fn needs_ring_rules(&self) -> bool {
         self.is_hidden || self.left_at.is_some() || self.ring().next.is_some()
+    }
+
+    /// The part of an ordered `reset` that fits the present state. Without the addresses, each
+    /// connection from this node to the holder would look stranded. And an order to reset a
+    /// holder's programs is from before its hold.
+    pub fn applicable(&self, reset: Reset) -> Reset {
+        reset
+            & Reset {
+                stranded: self.has_hold() || self.is_hidden,
+                local_ports: !self.has_hold(),
+                other_ports: !self.has_hold(),
+            }
     }
 
     /// This node's place in the VIP's ring. A node that neither holds nor drains the VIP is in no

@@ -1,12 +1,13 @@
 //! One VIP on this node. It passes the results of the policy to the election, and those of the
-//! election to the ring and the draining.
+//! election to the VIP's state and its ring. `STATES.md` specifies the states.
 //!
 //! ```text
-//!   policy ── eligibility, rank, hand-over ──> election ── release ──> draining ──> ring
+//!   policy ── eligibility, rank, hand-over ──> election ── release ──> presence ──> ring
 //! ```
 
 mod addition;
-mod draining;
+mod presence;
+mod resets;
 mod ring;
 #[cfg(test)]
 mod tests;
@@ -18,7 +19,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use self::addition::Addition;
-use self::draining::{Draining, DrainingFacts};
+use self::presence::{Facts, Presence};
+use self::resets::Resets;
 use self::ring::{RingRole, RingView};
 use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
@@ -38,7 +40,7 @@ use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidat
 /// when it was first due.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
-/// All state of one VIP on this node: its policy, its election, its ring and its draining.
+/// All state of one VIP on this node: its policy, its election, its ring and its connections.
 #[derive(Debug, Clone)]
 pub struct VipInstance {
     pub(crate) candidate: Candidate,
@@ -48,17 +50,10 @@ pub struct VipInstance {
     addresses: Arc<[IpAddr]>,
     pub(crate) addition: Option<Addition>,
     pub(crate) ring_view: RingView,
-    /// Set while this node keeps the addresses without holding the VIP, because clients may be
-    /// connected through it.
-    draining: Option<Draining>,
+    presence: Presence,
+    pub(crate) resets: Resets,
     /// When and why this node last released the VIP. Cleared when it holds the VIP again.
     released: Option<(Time, Cause)>,
-    /// Local programs may still have connections from this node's last hold, which need a reset
-    /// once another node has the VIP.
-    owes_resets: bool,
-    /// The [stranded](Reset::stranded) clients on this node have been reset since its kernel got
-    /// the addresses.
-    has_reset_stranded: bool,
     /// Since when this node has tried to acquire the VIP.
     attempting_since: Option<Time>,
     /// Why this holder keeps the VIP from a node that asks for it.
@@ -88,6 +83,9 @@ pub(crate) struct SavedVip {
     candidate: SavedCandidate,
     #[serde(rename = "membership")]
     ring_view: RingView,
+    presence: Option<Presence>,
+    confirmed_resets: Reset,
+    /// What version 0.4.0 writes and reads in place of `presence`.
     draining_since: Option<Time>,
     released: Option<(Time, Cause)>,
 }
@@ -108,10 +106,9 @@ impl VipInstance {
             candidate: Candidate::new(settings),
             election: Election::after_term(last_term),
             ring_view: RingView::default(),
-            draining: None,
+            presence: Presence::ABSENT,
+            resets: Resets::default(),
             released: None,
-            owes_resets: false,
-            has_reset_stranded: false,
             attempting_since: None,
             hand_over_refusal: None,
             is_offered: false,
@@ -129,7 +126,11 @@ impl VipInstance {
             addresses: Some(self.addresses.to_vec()),
             candidate: self.candidate.save(),
             ring_view: self.ring_view.clone(),
-            draining_since: self.draining.as_ref().map(|draining| draining.since),
+            presence: Some(self.presence.clone()),
+            confirmed_resets: self.resets.confirmed,
+            draining_since: self
+                .is_hidden()
+                .then(|| self.presence.leaving_since().unwrap_or(context.now)),
             released: self.released,
         }
     }
@@ -139,7 +140,13 @@ impl VipInstance {
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
         self.ring_view = saved.ring_view;
-        self.draining = saved.draining_since.map(Draining::new);
+        let draining = saved.draining_since.map(Presence::draining);
+        self.presence = match saved.presence.or(draining) {
+            Some(presence) => presence,
+            None if self.is_holding() => Presence::Holding,
+            None => Presence::ABSENT,
+        };
+        self.resets.confirmed = saved.confirmed_resets;
         if let Some(addresses) = saved.addresses {
             self.addresses = addresses.into();
             self.separate_added_addresses(now);
@@ -149,6 +156,8 @@ impl VipInstance {
     /// Applies new settings. Returns whether the guard needs other addresses.
     pub(crate) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
         let has_changed = settings.addresses != self.settings().addresses;
+        // A port that leaves `local_ports` is served only by the holder from now on.
+        self.resets.confirmed.other_ports &= settings.local_ports == self.settings().local_ports;
         self.candidate.reload(settings);
         if has_changed {
             self.separate_added_addresses(now);
@@ -271,7 +280,7 @@ impl VipInstance {
             }
         }
         self.update_addition(context);
-        self.update_draining(context);
+        self.update_presence(context);
         let role = self.role(context);
         let holder = self.holder(context);
         self.ring_view.update(
@@ -281,7 +290,7 @@ impl VipInstance {
             context,
             &mut self.outputs,
         );
-        self.reset_stranded_clients();
+        self.order_resets(context);
         if self.defends_at.take_if(|at| context.now >= *at).is_some() {
             self.announce(false);
         }
@@ -320,10 +329,13 @@ impl VipInstance {
                 ElectionAction::Transition(transition) => {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold();
-                        self.draining = None;
+                        self.presence = Presence::Holding;
                         self.released = None;
                     } else if transition.from == VipState::Active {
                         self.released = Some((transition.at, transition.cause));
+                        if let Presence::Holding = self.presence {
+                            self.presence = Presence::Lost;
+                        }
                     }
                     self.outputs.push(Output::Transition(transition));
                 }
@@ -336,124 +348,72 @@ impl VipInstance {
         self.outputs.push(Output::Order(self.id(), order));
     }
 
-    /// Orders the guard to remove the addresses from the interface, and decides whether the VIP
-    /// drains, so that open connections continue. It does after a planned move, with `active =
-    /// "all"`, and after some faults that may be brief.
+    /// Orders the guard to remove the addresses from the interface, or to hide them.
     fn release(&mut self, is_planned: bool, context: &Context<'_>) {
-        if is_planned || self.keeps_addresses() {
-            self.draining
-                .get_or_insert_with(|| Draining::new(context.now));
-        } else if self.state() == VipState::Active && !self.is_hidden() {
-            self.draining =
-                Draining::unplanned(self.settings(), self.candidate.ineligibility, context);
-        }
+        self.presence = self
+            .presence
+            .after_release(is_planned, self.facts(context), context);
         self.order(VipOrder::Release {
             drain: self.is_hidden(),
         });
     }
 
-    fn update_draining(&mut self, context: &Context<'_>) {
-        // End a draining that delays this node's own takeover for too long. While it has the
-        // addresses it gets no ICMP reply from them, so it can't tell forged ARP replies from those
-        // of a real holder (R16 of `PROTOCOL.md`).
+    fn facts(&self, context: &Context<'_>) -> Facts<'_> {
+        let ineligibility = self.candidate.ineligibility;
+        Facts {
+            vip: self.settings(),
+            ineligibility,
+            holder: self.holder(context).filter(|id| *id != context.me),
+            may_serve: self.settings().is_all_active
+                && ineligibility.is_none()
+                && !self.ring_view.is_refused,
+            ring_works: self.ring_view.works(),
+            awaits_holder: self.ring_view.awaits_holder,
+            released_at: self.released.map(|(at, _)| at),
+        }
+    }
+
+    fn update_presence(&mut self, context: &Context<'_>) {
         let now = context.now;
-        self.attempting_since = self
-            .election
-            .is_attempting()
-            .then(|| self.attempting_since.unwrap_or(now));
-        if self
-            .attempting_since
-            .is_some_and(|since| now.since(since) >= context.node.timing.stale_time())
-        {
-            if !self.election.is_acquiring() && self.draining.take().is_some() {
-                self.order(VipOrder::Release { drain: false });
-            }
-            return;
-        }
-        if self.keeps_addresses() && self.ring_view.take_request(self.role(context), now) {
-            self.release(true, context);
-        }
-        self.owes_resets |= self.is_holding();
-        // Leave the draining alone while the guard has an order for a hold. Ending it sends a
-        // release, which would cancel that order.
+        let since = self.attempting_since.unwrap_or(now);
+        self.attempting_since = self.election.is_attempting().then_some(since);
+        // Wait while the guard has an order for a hold, because a release would cancel that order.
         if self.election.is_acquiring() {
             return;
         }
-        let holder = self.holder(context).filter(|id| *id != context.me);
-        if self.owes_resets && holder.is_some() && !self.is_hidden() {
-            // Another node has taken the VIP while this one hung or paused. Clients that wait on
-            // connections to this node don't know that, so take the addresses back, hidden, just to
-            // reset them.
-            self.draining = Some(Draining::for_resets(now));
-            self.order(VipOrder::Release { drain: true });
-        }
-        let keeps_addresses = self.keeps_addresses();
-        let Some(draining) = &mut self.draining else {
-            return;
-        };
-        let facts = DrainingFacts {
-            vip: &self.candidate.settings,
-            ineligibility: self.candidate.ineligibility,
-            holder,
-            ring_works: self.ring_view.works(),
-        };
-        if keeps_addresses {
-            draining.restart(now);
-            if holder.is_some() && !draining.is_paused(now) {
-                self.reset_as_former_holder(now);
+        let was_hidden = self.is_hidden();
+        if self.election.is_attempting() && now.since(since) >= context.node.timing.stale_time() {
+            // Hidden addresses delay this node's own takeover: it gets no ICMP reply from them, so
+            // it can't tell forged ARP replies from those of a real holder (R16 of `PROTOCOL.md`).
+            if was_hidden {
+                self.presence = Presence::Lost;
             }
-            return;
+        } else {
+            let mut presence = std::mem::replace(&mut self.presence, Presence::ABSENT);
+            let mut outputs = Vec::new();
+            presence.update(&self.resets, self.facts(context), context, &mut outputs);
+            self.presence = presence;
+            self.outputs.append(&mut outputs);
         }
-        let has_ended = draining.update(facts, context, &mut self.outputs);
-        self.owes_resets &= draining.other_ports_cut_at.is_none();
-        if has_ended {
-            self.draining = None;
-            self.order(VipOrder::Release { drain: false });
+        if self.is_hidden() != was_hidden {
+            self.order(VipOrder::Release { drain: !was_hidden });
         }
     }
 
-    /// With `active = "all"`: resets the connections at the ports that only the holder serves.
-    /// Those of services and at `local_ports` continue, unless the new holder's packets turn out
-    /// not to arrive here within `drain_timeout`. A router spreads the clients of all ports, so
-    /// with a route nothing is reset.
-    fn reset_as_former_holder(&mut self, now: Time) {
-        let vip = &self.candidate.settings;
-        let is_cut_off = !self.ring_view.works();
-        let is_over =
-            |(at, _): &mut (Time, Cause)| is_cut_off || now.since(*at) >= vip.drain_timeout;
-        let reset = Reset {
-            stranded: false,
-            local_ports: self.released.take_if(is_over).is_some() && is_cut_off,
-            other_ports: std::mem::take(&mut self.owes_resets),
-        };
-        if vip.is_routed || reset == Reset::default() {
+    fn order_resets(&mut self, context: &Context<'_>) {
+        if self.election.is_acquiring() {
             return;
         }
-        if is_cut_off {
-            self.outputs.push(Output::CutConnections {
-                vip: vip.id,
-                service: None,
-            });
+        let cuts = self
+            .presence
+            .cuts(&self.resets, self.facts(context), context);
+        // A kind of connection that may exist again needs a new reset later. A pause admits none.
+        if !matches!(self.presence, Presence::Paused { .. }) {
+            self.resets.confirmed = self.resets.confirmed & cuts.programs;
         }
-        self.outputs
-            .push(Output::CountConnections { vip: vip.id, reset });
-    }
-
-    /// Resets the [stranded](Reset::stranded) clients once this node has the addresses: its own
-    /// programs that are connected to the VIP on another node. That waits while a silent holder may
-    /// return, because their connections would then continue.
-    fn reset_stranded_clients(&mut self) {
-        let has_addresses = self.is_holding() || self.keeps_addresses() && self.is_hidden();
-        let is_due = has_addresses && (self.has_reset_stranded || !self.ring_view.awaits_holder);
-        if !std::mem::replace(&mut self.has_reset_stranded, is_due) && is_due {
-            self.outputs.push(Output::CountConnections {
-                vip: self.id(),
-                reset: Reset {
-                    stranded: true,
-                    ..Reset::default()
-                },
-            });
-        }
+        let counts = self.presence.leaving_since().is_some();
+        self.resets
+            .order(self.id(), cuts, counts, context.now, &mut self.outputs);
     }
 
     /// Handles the guard's report that it has removed the addresses as ordered.
@@ -543,16 +503,11 @@ impl VipInstance {
         *self.announcement.get_or_insert(restart) |= restart;
     }
 
-    pub(crate) fn record_count(&mut self, connections: u64) {
-        self.draining
-            .iter_mut()
-            .for_each(|draining| draining.record_count(connections));
-    }
-
-    /// Ends the draining at once, because the kernel has refused what it needs.
-    pub(crate) fn end_draining(&mut self) {
-        self.owes_resets = false;
-        self.draining = None;
+    /// Handles the guard's report that the kernel refuses to hide the addresses.
+    pub(crate) fn record_refusal(&mut self, context: &Context<'_>) {
+        if self.is_hidden() {
+            self.presence = Presence::refused(context.now);
+        }
     }
 }
 
@@ -631,34 +586,23 @@ impl VipInstance {
         self.election.holder(&self.situation(context))
     }
 
-    /// Whether this node keeps the addresses even without holding the VIP, because it is eligible
-    /// and the VIP has `active = "all"`.
-    pub fn keeps_addresses(&self) -> bool {
-        self.settings().is_all_active
-            && self.candidate.ineligibility.is_none()
-            && !self.ring_view.is_refused
-    }
-
-    /// Whether the kernel has the addresses for open connections, without a hold.
+    /// Whether the kernel has the addresses without a hold.
     pub fn is_hidden(&self) -> bool {
-        self.draining.is_some()
-    }
-
-    /// The draining, if it follows a move. `None` for a candidate with `active = "all"`, which
-    /// keeps the addresses all the time.
-    fn draining_after_move(&self) -> Option<&Draining> {
-        self.draining.as_ref().filter(|_| !self.keeps_addresses())
+        self.presence.is_hidden()
     }
 
     /// The open connections through this node, by the latest count, while the VIP drains here after
     /// a move.
     pub fn draining_connections(&self) -> Option<u64> {
-        self.draining_after_move()?.connections()
+        let drains = matches!(
+            self.presence,
+            Presence::Paused { .. } | Presence::Draining(_)
+        );
+        self.resets.connections.filter(|_| drains)
     }
 
     pub(crate) fn awaits_first_count(&self, now: Time) -> bool {
-        self.draining_after_move()
-            .is_some_and(|draining| draining.awaits_first_count(now))
+        self.presence.awaits_first_count(&self.resets, now)
     }
 
     /// This node's place in the ring of the nodes that have connections of the VIP.
@@ -716,10 +660,7 @@ impl VipInstance {
     }
 
     fn is_in_ring(&self) -> bool {
-        self.draining
-            .as_ref()
-            .is_some_and(Draining::keeps_connections)
-            || self.settings().is_all_active && self.holds_or_acquires()
+        self.presence.is_in_ring() || self.settings().is_all_active && self.holds_or_acquires()
     }
 
     /// The delays of repeated failbacks.
@@ -830,12 +771,13 @@ impl VipInstance {
             && self.candidate.is_stable(self.state())
             && self.hand_over_refusal.is_none()
             && (self.addition.is_none() || !self.is_holding())
-            && self.draining_after_move().is_none()
+            && self.presence.leaving_since().is_none()
+            && !self.resets.is_owed()
             && !self.ring().is_in_doubt;
         if !is_stable {
             context.now
         } else if self.settings().is_all_active || self.settings().is_routed {
-            // Such a VIP is decided at each interval, which renews its route and its draining.
+            // Such a VIP is decided at each interval, which renews its route.
             context.now + context.node.timing.interval.min(LONGEST_SLEEP) / 2
         } else {
             context.now + LONGEST_REST

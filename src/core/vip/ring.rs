@@ -48,9 +48,6 @@ const LATE_RETURN: Duration = Duration::from_secs(1);
 /// With `active = "all"`, a node gets new connections only after it has been in the ring for this
 /// many intervals, so that all other nodes know of it.
 const JOIN_INTERVALS: u32 = 2;
-/// With `active = "all"`, how long a candidate waits before it asks the guard again for addresses
-/// that the kernel has refused.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// This node's state in the ring of one VIP: the chain of the nodes that have its connections.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -81,10 +78,6 @@ pub(crate) struct RingView {
     pub(super) serving: Vec<MemberId>,
     #[serde(skip)]
     doubts_until: Time,
-    /// When this node last asked the guard for the addresses, as a candidate of a VIP with `active
-    /// = "all"` that it doesn't hold.
-    #[serde(skip)]
-    requested_at: Option<Time>,
     #[serde(skip)]
     pub(super) deadline: Option<Time>,
 }
@@ -115,22 +108,6 @@ impl RingView {
     /// the draining.
     pub(super) fn works(&self) -> bool {
         !self.is_refused && self.is_reached != Some(false)
-    }
-    /// Whether a candidate of a VIP with `active = "all"` has to ask the guard for the addresses
-    /// now. If so, the request counts as made.
-    pub(super) fn take_request(&mut self, role: RingRole, now: Time) -> bool {
-        if role.holds || !role.is_candidate {
-            self.requested_at = None;
-            return false;
-        }
-        let is_due = !role.is_hidden
-            && self
-                .requested_at
-                .is_none_or(|at| now.since(at) >= RETRY_INTERVAL);
-        if is_due {
-            self.requested_at = Some(now);
-        }
-        is_due
     }
 
     /// Puts the ring in doubt after a process pause, so that no unknown connection is reset for a

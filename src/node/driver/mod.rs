@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
-use rustix::process::geteuid;
 use tokio::sync::oneshot;
 
 use self::health::Health;
@@ -282,7 +281,7 @@ impl Driver {
                     Report::Vip(vip, VipReport::Announced { failed, first }) => {
                         announcements.push((vip, failed, first));
                     }
-                    Report::Vip(vip, VipReport::Connections(connections)) => {
+                    Report::Vip(vip, VipReport::Connections(_, connections)) => {
                         self.services.record_local_connections(vip, connections);
                     }
                     Report::RingPackets { are_dropped } => {
@@ -636,11 +635,7 @@ impl Driver {
             Output::CountConnections { vip, reset } => {
                 self.services
                     .count_connections(vip, &self.node.addresses_of(vip));
-                self.guard.order(&Order::CountConnections {
-                    vip,
-                    reset,
-                    daemon_user: geteuid().as_raw(),
-                });
+                self.guard.order_vip(vip, VipOrder::Reset(reset));
             }
             Output::CutConnections { vip, service: None } => {
                 self.services

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::launcher::scope::{Named, Scope};
 use chinthe_config::{Route, SharedPort, SpreadPorts, TUNNEL};
-use chinthe_core::guard::{GuardVip, Reset, Shares, VipOrder};
+use chinthe_core::guard::{GuardVip, Shares, VipOrder};
 use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Mac, VipId};
 use chinthe_wire::seal::Sealer;
@@ -94,15 +94,8 @@ pub enum Order {
     SetShares(VipId, Shares),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
-    /// Reset the selected connections of local programs at a VIP, and report how many remain.
-    CountConnections {
-        /// The VIP.
-        vip: VipId,
-        /// Which connections get a reset.
-        reset: Reset,
-        /// The id of the daemon's user, by which the guard recognizes the proxy's sockets.
-        daemon_user: u32,
-    },
+    /// The id of the daemon's user, by which the guard recognizes the proxy's sockets.
+    SetDaemonUser(u32),
     /// Send a SYN-ACK to each of these clients, so that those without a connection get a reset. The
     /// guard sends them only from a VIP that it holds, and at a limited rate.
     ResetClients(ConnectionList),

@@ -12,18 +12,17 @@ use tokio::task::JoinHandle;
 use self::sockets::Sockets;
 use crate::guard::reporter::Reporter;
 use crate::netlink::requests::task_result;
-use chinthe_core::VipId;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipReport};
 
-/// The number of connections of each VIP, and the first error.
-type Counts = (Vec<(VipId, u64)>, io::Result<()>);
+/// The report for each VIP, and the first error.
+type Counts = (Vec<Report>, io::Result<()>);
 
 #[derive(Default)]
 pub(crate) struct Connections {
     /// The resets that wait for the thread, by VIP. The thread reads the sockets once for all of
     /// them.
-    ordered: BTreeMap<VipId, Reset>,
-    daemon_user: Option<u32>,
+    ordered: BTreeMap<usize, Reset>,
+    pub(super) daemon_user: Option<u32>,
     running: Option<JoinHandle<Counts>>,
     /// An error was reported already. Later ones are not, because the same error would repeat each
     /// second.
@@ -31,26 +30,17 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn order(&mut self, vip: VipId, reset: Reset, daemon_user: u32) {
+    pub(crate) fn order(&mut self, vip: usize, reset: Reset) {
         *self.ordered.entry(vip).or_default() |= reset;
-        self.daemon_user = Some(daemon_user);
     }
 
     pub(crate) fn start_if_ordered(&mut self, vips: &[GuardedVip]) {
         if self.running.is_none() && !self.ordered.is_empty() {
             let ordered = std::mem::take(&mut self.ordered);
             let daemon_user = self.daemon_user;
-            let orders = vips.iter().filter_map(|vip| {
-                let mut reset = *ordered.get(&vip.config.id)?;
-                // Reset stranded clients only while this node has the VIP's addresses. Without
-                // them, every working connection from this node to the holder would look stranded.
-                reset.stranded &= vip.has_hold() || vip.is_hidden;
-                // Don't reset programs' connections if the node holds the VIP again: the order is
-                // from before it got the VIP back.
-                reset.local_ports &= !vip.has_hold();
-                reset.other_ports &= !vip.has_hold();
-                Some((vip.config.clone(), reset))
-            });
+            let orders = ordered
+                .into_iter()
+                .map(|(at, reset)| (vips[at].config.clone(), vips[at].applicable(reset)));
             let orders: Vec<_> = orders.collect();
             self.running = Some(tokio::task::spawn_blocking(move || {
                 carry_out(&orders, daemon_user)
@@ -62,8 +52,8 @@ impl Connections {
     /// returns if it isn't running.
     pub(crate) async fn await_result(&mut self, reporter: &Reporter) {
         let (counts, result) = task_result(&mut self.running).await;
-        for (vip, count) in counts {
-            reporter.add(&Report::Vip(vip, VipReport::Connections(count)));
+        for report in &counts {
+            reporter.add(report);
         }
         if let Err(error) = result
             && !std::mem::replace(&mut self.has_failed, true)
@@ -95,7 +85,7 @@ fn carry_out(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
     };
     let counts = orders
         .iter()
-        .map(|(vip, reset)| (vip.id, count(vip, *reset)))
+        .map(|(vip, reset)| Report::Vip(vip.id, VipReport::Connections(*reset, count(vip, *reset))))
         .collect();
     let reset = |sockets: Sockets| {
         orders

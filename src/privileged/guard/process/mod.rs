@@ -189,13 +189,7 @@ impl GuardProcess {
                         self.reachability.try_neighbour(vip.interface, address);
                     }
                 }
-                Order::CountConnections {
-                    vip,
-                    reset,
-                    daemon_user,
-                } => {
-                    self.connections.order(vip, reset, daemon_user);
-                }
+                Order::SetDaemonUser(user) => self.connections.daemon_user = Some(user),
                 Order::ResetClients(list) => self.waiting_clients.reset(&list, self.guard.vips()),
                 Order::RequestHeartbeat => self.reporter.add(&Report::Waiting),
                 // Report an empty list if reading fails: a kernel without a firewall has no such
@@ -267,6 +261,7 @@ impl GuardProcess {
             }
             GuardAction::AwaitRenewal => reporter.wait_for(leases.await_renewal(guard)).await,
             GuardAction::UpdateRingRules => firewall.update_ring_rules(guard, interfaces).await,
+            GuardAction::CountConnections(vip, reset) => self.connections.order(vip, reset),
             GuardAction::ResetConnections(vips) => connections::reset_all(&vips, guard.vips()),
 
             GuardAction::InstallFence => firewall.install_fence(guard.vips(), interfaces).await,

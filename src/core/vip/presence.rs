@@ -1,0 +1,349 @@
+//! The state machine of a VIP on this node. `STATES.md` in this directory specifies it.
+//!
+//! ```text
+//!   Absent ──> Holding ──> Draining ──> Resetting ──> Absent
+//!     │          │ ├─────> Paused ──> Draining, Lost
+//!     │          │ └─────> Lost ────> Resetting
+//!     └──────────┴───────> Serving ─> Draining, Paused
+//! ```
+//!
+//! Each state leads to Holding when the election gives this node the VIP.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::resets::{Cuts, Resets};
+use crate::event::Output;
+use crate::guard::Reset;
+use crate::model::timing::ARP_CONVERGENCE;
+use crate::model::{Cause, MemberId, ServiceId, Time, Tracked, VipSettings, Weight};
+use crate::node::Context;
+use crate::policy::Contribution;
+
+/// How long a node keeps the addresses at least after it has cut connections, so that the resets
+/// can leave.
+const RESET_TIME: Duration = Duration::from_millis(300);
+/// With `active = "all"`, how long a candidate waits before it asks the guard again for addresses
+/// that the kernel has refused.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// What this node does with a VIP's addresses and connections. An upgrade passes it on, so the
+/// names are part of the saved state.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum Presence {
+    /// The kernel doesn't have the addresses. A candidate may serve from `retry_at` on.
+    Absent { retry_at: Time },
+    /// This node answers ARP and ND, and serves all ports.
+    Holding,
+    /// The hold has ended abruptly. Its connections need a reset once another node has the VIP.
+    Lost,
+    /// With `active = "all"`: this node is eligible, and gets a share unless it is worse than
+    /// another one. After a pause it resets nothing before `paused_until`.
+    Serving { paused_until: Time },
+    /// This node's network has failed, perhaps only for a moment. It may get the VIP back before
+    /// `until`, so all connections are kept.
+    Paused { until: Time, drain: Drain },
+    /// The connections of services and at `local_ports` continue through the ring.
+    Draining(Drain),
+    /// The kernel has the addresses only so that the resets of all connections can leave.
+    Resetting { since: Time },
+}
+
+/// The timers of the connections that outlast a hold or a share.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Drain {
+    /// The start of each `drain_timeout`.
+    since: Time,
+    /// After a fault: when this node stops waiting for a holder. `None` once there is one, because
+    /// the connections then continue through the ring.
+    ends_at: Option<Time>,
+    /// The services whose connections are cut: their `drain_timeout` is over, or they allow one
+    /// writer and the holder uses another backend.
+    #[serde(skip)]
+    expired: BTreeSet<ServiceId>,
+}
+
+/// What the transitions depend on, apart from the node's state.
+#[derive(Clone, Copy)]
+pub(super) struct Facts<'a> {
+    pub(super) vip: &'a VipSettings,
+    /// Why this node isn't eligible.
+    pub(super) ineligibility: Option<Cause>,
+    /// The other node that holds the VIP.
+    pub(super) holder: Option<MemberId>,
+    /// The VIP has `active = "all"`, and this node is eligible and can pass packets on.
+    pub(super) may_serve: bool,
+    pub(super) ring_works: bool,
+    /// This node has taken the VIP from a silent holder that may still return.
+    pub(super) awaits_holder: bool,
+    /// When this node's last hold has ended.
+    pub(super) released_at: Option<Time>,
+}
+
+impl Facts<'_> {
+    fn lacks_network(self) -> bool {
+        self.ineligibility.is_some_and(Cause::is_network_fault)
+    }
+}
+
+impl Presence {
+    pub(super) const ABSENT: Self = Self::Absent {
+        retry_at: Time::ZERO,
+    };
+    const SERVING: Self = Self::Serving {
+        paused_until: Time::ZERO,
+    };
+
+    /// The state of a node that has stopped holding or serving at `since`.
+    pub(super) fn draining(since: Time) -> Self {
+        Self::Draining(Drain {
+            since,
+            ..Drain::default()
+        })
+    }
+
+    /// The state after the kernel has refused to hide the addresses.
+    pub(super) fn refused(now: Time) -> Self {
+        Self::Absent {
+            retry_at: now + RETRY_INTERVAL,
+        }
+    }
+
+    /// Whether the kernel has the addresses, and must not answer ARP or ND for them.
+    pub(super) fn is_hidden(&self) -> bool {
+        !matches!(self, Self::Absent { .. } | Self::Holding | Self::Lost)
+    }
+
+    /// Whether the other nodes have to pass the packets of unknown connections to this one.
+    pub(super) fn is_in_ring(&self) -> bool {
+        matches!(
+            self,
+            Self::Serving { .. } | Self::Paused { .. } | Self::Draining(_)
+        )
+    }
+
+    /// Since when this node has had the addresses only for connections from before.
+    pub(super) fn leaving_since(&self) -> Option<Time> {
+        match self {
+            Self::Paused { drain, .. } | Self::Draining(drain) => Some(drain.since),
+            Self::Resetting { since } => Some(*since),
+            Self::Absent { .. } | Self::Holding | Self::Lost | Self::Serving { .. } => None,
+        }
+    }
+
+    /// The state after the election has released the VIP.
+    pub(super) fn after_release(
+        &self,
+        is_planned: bool,
+        facts: Facts<'_>,
+        context: &Context<'_>,
+    ) -> Self {
+        match self {
+            _ if self.is_hidden() => self.clone(),
+            _ if facts.may_serve => Self::SERVING,
+            _ if is_planned => Self::leaving(None, facts, context),
+            Self::Holding => match time_without_holder(facts, context) {
+                Some(time) => Self::leaving(Some(context.now + time), facts, context),
+                None => Self::Lost,
+            },
+            _ => self.clone(),
+        }
+    }
+
+    fn leaving(ends_at: Option<Time>, facts: Facts<'_>, context: &Context<'_>) -> Self {
+        let drain = Drain {
+            since: context.now,
+            ends_at,
+            ..Drain::default()
+        };
+        if facts.lacks_network() {
+            let until = context.now + context.node.timing.failback();
+            Self::Paused { until, drain }
+        } else {
+            Self::Draining(drain)
+        }
+    }
+
+    /// Makes the transitions that are due, and cuts the services whose time is over.
+    pub(super) fn update(
+        &mut self,
+        resets: &Resets,
+        facts: Facts<'_>,
+        context: &Context<'_>,
+        outputs: &mut Vec<Output>,
+    ) {
+        let now = context.now;
+        let timing = context.node.timing;
+        if let Self::Paused { until, drain } = self
+            && facts.lacks_network()
+            && now.since(drain.since) < timing.hang_timeout
+        {
+            *until = now + timing.failback();
+        }
+        if let Self::Paused { drain, .. } | Self::Draining(drain) = self
+            && !facts.may_serve
+        {
+            drain.update(facts, context, outputs);
+        }
+        if let Some(next) = self.next(resets, facts, context) {
+            *self = next;
+            // No state returns while the facts stay the same, so this ends.
+            self.update(resets, facts, context, outputs);
+        }
+    }
+
+    /// The transition that is due. The election begins and ends Holding.
+    fn next(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Option<Self> {
+        let now = context.now;
+        let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
+        let resetting = Self::Resetting { since: now };
+        let cuts = self.cuts(resets, facts, context);
+        let has_reset = resets.are_done(cuts, is_stopping, now);
+        match self {
+            Self::Holding => None,
+            Self::Absent { retry_at } => {
+                (facts.may_serve && now >= *retry_at).then_some(Self::SERVING)
+            }
+            Self::Serving { .. } => (!facts.may_serve).then(|| Self::leaving(None, facts, context)),
+            Self::Paused { until, .. } if facts.may_serve => Some(Self::Serving {
+                paused_until: *until,
+            }),
+            _ if facts.may_serve => Some(Self::SERVING),
+            Self::Lost => facts.holder.map(|_| resetting),
+            Self::Paused { .. } | Self::Draining(_) if is_stopping => Some(resetting),
+            Self::Paused { until, drain } if now >= *until => Some(Self::Draining(drain.clone())),
+            Self::Paused { drain, .. } => drain.is_overdue(now).then_some(Self::Lost),
+            Self::Draining(_) if !facts.ring_works || !facts.vip.drains() => Some(resetting),
+            Self::Draining(_) if cuts.services && cuts.programs.local_ports => Some(resetting),
+            Self::Draining(drain) => {
+                // New connections can begin until all clients have learned the new holder.
+                let is_empty = resets.is_empty() && now.since(drain.since) >= ARP_CONVERGENCE;
+                (has_reset && (is_empty || drain.is_overdue(now))).then_some(Self::ABSENT)
+            }
+            Self::Resetting { since } => {
+                (has_reset && now.since(*since) >= RESET_TIME).then_some(Self::ABSENT)
+            }
+        }
+    }
+
+    /// The connections that have to end in this state.
+    pub(super) fn cuts(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Cuts {
+        let now = context.now;
+        let vip = facts.vip;
+        let confirmed = resets.confirmed;
+        let mut cuts = Cuts::default();
+        match self {
+            Self::Absent { .. } | Self::Lost => {}
+            // The connections to a silent holder continue if it returns.
+            Self::Holding => cuts.programs.stranded = confirmed.stranded || !facts.awaits_holder,
+            // A router spreads the clients of all ports.
+            Self::Serving { .. } if vip.is_routed => cuts.programs.stranded = true,
+            Self::Serving { paused_until } => {
+                let has_moved = facts.holder.is_some() && now >= *paused_until;
+                let has_held = facts
+                    .released_at
+                    .is_some_and(|at| now.since(at) < vip.drain_timeout);
+                cuts.services = has_moved && has_held && !facts.ring_works;
+                cuts.programs = Reset {
+                    stranded: true,
+                    local_ports: cuts.services,
+                    other_ports: confirmed.other_ports || has_moved,
+                };
+            }
+            Self::Paused { drain, .. } | Self::Draining(drain) => {
+                let has_moved = matches!(self, Self::Draining(_));
+                let age = now.since(drain.since);
+                let is_late = has_moved && (!vip.has_local_ports() || age >= vip.drain_timeout);
+                cuts.services = if vip.has_service {
+                    drain.expired.len() == context.node.settings.services.len()
+                } else {
+                    is_late
+                };
+                cuts.programs = Reset {
+                    // A short draining, as after another node's pause, leaves the connections of
+                    // this node's clients to that node intact.
+                    stranded: confirmed.stranded
+                        || resets.connections > Some(0) && age >= ARP_CONVERGENCE,
+                    // This reset also covers the sockets that the proxy has closed with unsent
+                    // data. So without `local_ports` it waits until the services are cut.
+                    local_ports: is_late && (vip.has_local_ports() || cuts.services),
+                    other_ports: has_moved,
+                };
+            }
+            Self::Resetting { .. } => {
+                cuts.services = true;
+                cuts.programs = Reset::PROGRAMS;
+            }
+        }
+        cuts
+    }
+
+    /// Whether connections continue here after a move, and their first count is about to arrive.
+    pub(super) fn awaits_first_count(&self, resets: &Resets, now: Time) -> bool {
+        let is_new = self
+            .leaving_since()
+            .is_some_and(|since| now.since(since) < RESET_TIME);
+        is_new && self.is_in_ring() && resets.connections.is_none()
+    }
+}
+
+impl Drain {
+    fn is_overdue(&self, now: Time) -> bool {
+        self.ends_at.is_some_and(|at| now >= at)
+    }
+
+    /// Stops waiting for a holder if there is one, and cuts the services that have just expired.
+    fn update(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
+        if facts.holder.is_some() && !facts.lacks_network() {
+            self.ends_at = None;
+        }
+        if !facts.vip.has_service {
+            return;
+        }
+        let services = context.node.configured_services();
+        let over = services.filter(|(settings, service)| {
+            context.now.since(self.since) >= settings.drain_timeout
+                || facts
+                    .holder
+                    .is_some_and(|holder| service.has_other_writer(settings, holder))
+        });
+        let expired: BTreeSet<ServiceId> = over.map(|(settings, _)| settings.id).collect();
+        let new = expired.difference(&self.expired);
+        outputs.extend(new.map(|service| Output::CutConnections {
+            vip: facts.vip.id,
+            service: Some(*service),
+        }));
+        self.expired = expired;
+    }
+}
+
+/// How long a node keeps the addresses after a fault while no other node holds the VIP. `None` if
+/// it gives them up at once.
+fn time_without_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Duration> {
+    let vip = facts.vip;
+    match facts.ineligibility? {
+        // The network may return within `hang_timeout`, and the connections could then continue.
+        cause if cause.is_network_fault() => Some(context.node.timing.hang_timeout),
+        _ if !has_failed_check(vip, context) => None,
+        // Keep the connections at `local_ports`: the tracked check may recover, or another node may
+        // become able to take the VIP.
+        _ if vip.has_local_ports() => Some(vip.drain_timeout.max(RESET_TIME)),
+        _ => Some(RESET_TIME),
+    }
+}
+
+/// Whether a tracked `[[check]]` has a result that makes this node ineligible, as a failed one
+/// without a weight does.
+fn has_failed_check(vip: &VipSettings, context: &Context<'_>) -> bool {
+    let fails = |tracked: Tracked, weight: Weight| {
+        let result = context.node.services.result(tracked);
+        let is_known = result.number.is_some() || result.verdict.is_up().is_some();
+        is_known && weight.apply(result) == Contribution::Ineligible
+    };
+    vip.track
+        .iter()
+        .any(|(tracked, weight)| matches!(tracked, Tracked::Check(_)) && fails(*tracked, *weight))
+}

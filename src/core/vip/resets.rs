@@ -1,0 +1,113 @@
+//! The orders that end and count the connections of a VIP, and the guard's confirmations.
+//!
+//! A reset is *owed* while the state of the VIP asks for it and the guard has not confirmed it. Its
+//! order is repeated meanwhile, because a guard can end before it has carried an order out.
+
+use std::time::Duration;
+
+use crate::event::Output;
+use crate::guard::Reset;
+use crate::model::timing::ARP_CONVERGENCE;
+use crate::model::{Time, VipId};
+
+/// The time between two orders.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two counts right after connections were cut. Each count repeats the reset,
+/// because clients reconnect to this node until the new holder has announced the VIP.
+const CUT_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node waits for a count. None arrives if a worker of the proxy hangs.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Which connections of a VIP on this node have to end.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Cuts {
+    /// The proxy's connections, also those of services that a reload has removed.
+    pub(super) services: bool,
+    pub(super) programs: Reset,
+}
+
+/// What was ordered and confirmed for the connections of one VIP.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Resets {
+    wanted: Cuts,
+    /// When `wanted` has last changed.
+    changed_at: Time,
+    /// The resets that the guard has carried out, and that are still in effect.
+    pub(super) confirmed: Reset,
+    /// When the latest order was given. `None` if the next one is due at once.
+    ordered_at: Option<Time>,
+    /// The number of open connections, by the latest count since this node has stopped serving.
+    pub(super) connections: Option<u64>,
+    /// A count has finished since the latest order, so the proxy has carried that order out.
+    is_counted: bool,
+}
+
+impl Resets {
+    /// Orders the `wanted` cuts if some are owed. With `counts`, the order is repeated in any case.
+    pub(super) fn order(
+        &mut self,
+        vip: VipId,
+        wanted: Cuts,
+        counts: bool,
+        now: Time,
+        outputs: &mut Vec<Output>,
+    ) {
+        if wanted != self.wanted {
+            self.wanted = wanted;
+            self.changed_at = now;
+            self.ordered_at = None;
+        }
+        if !counts {
+            self.connections = None;
+        }
+        if !counts && !self.is_owed() {
+            self.ordered_at = None;
+            return;
+        }
+        let is_cutting = counts && now.since(self.changed_at) < ARP_CONVERGENCE;
+        let interval = if is_cutting { CUT_INTERVAL } else { INTERVAL };
+        if self.ordered_at.is_some_and(|at| now.since(at) < interval) {
+            return;
+        }
+        self.ordered_at = Some(now);
+        self.is_counted = false;
+        if wanted.services {
+            outputs.push(Output::CutConnections { vip, service: None });
+        }
+        outputs.push(Output::CountConnections {
+            vip,
+            reset: wanted.programs,
+        });
+    }
+
+    /// Makes the next order due at once, because a new guard has started.
+    pub(crate) fn repeat(&mut self) {
+        self.ordered_at = None;
+    }
+
+    pub(crate) fn record_confirmation(&mut self, reset: Reset) {
+        self.confirmed |= reset & self.wanted.programs;
+    }
+
+    pub(crate) fn record_count(&mut self, connections: u64) {
+        self.connections = Some(connections);
+        self.is_counted = true;
+    }
+
+    pub(super) fn is_owed(&self) -> bool {
+        self.wanted.programs & self.confirmed != self.wanted.programs
+    }
+
+    /// Whether the latest order has found no open connection.
+    pub(super) fn is_empty(&self) -> bool {
+        self.is_counted && self.connections == Some(0)
+    }
+
+    /// Whether the resets for `cuts` have left, which they can't without the addresses. A node that
+    /// `is_stopping` doesn't wait for a guard without end.
+    pub(super) fn are_done(&self, cuts: Cuts, is_stopping: bool, now: Time) -> bool {
+        let is_late = now.since(self.changed_at) > COUNT_TIMEOUT;
+        let is_confirmed = !self.is_owed() || is_late && is_stopping;
+        cuts == self.wanted && is_confirmed && (self.is_counted || is_late)
+    }
+}
