@@ -110,8 +110,7 @@ pub enum Input {
     NotDraining { vip: VipId },
     /// Whether the kernel refuses the rules that pass packets to other nodes.
     RingRefused(bool),
-    /// Whether the test packets of [`Shares::peer`](crate::guard::Shares::peer), the node that
-    /// passes this one packets of a VIP, arrive here.
+    /// The verdict of the spread check; see [`VipOrder::SetPeer`].
     Reached { vip: VipId, is_reached: bool },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
     Held { vip: VipId, until: Time },

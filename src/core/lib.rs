@@ -30,7 +30,7 @@
 //! | module | has |
 //! |---|---|
 //! | `model` | the data that all parts share: ids, times, settings, messages, overrides, causes and reasons |
-//! | `guard` | the decisions of the guard process: addresses, fence and draining |
+//! | `guard` | the decisions of the guard process: addresses, fence, and its checks of the network |
 //! | `members` | the other nodes, as their advertisements show them |
 //! | `paths` | path checks, and what their results mean |
 //! | `event` | the inputs and outputs |

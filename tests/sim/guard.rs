@@ -2,6 +2,7 @@
 //! simulated kernel and network.
 
 use std::collections::VecDeque;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use chinthe_core::guard::{
     self, Guard, GuardAction, GuardVip, GuardedVip, Report, Reset, VipOrder, VipReport,
 };
 use chinthe_core::timing::{FENCE_MARGIN, GUARD_HEARTBEAT, Timing};
-use chinthe_core::{LinkState, Time, VipId};
+use chinthe_core::{LinkState, Mac, Time, VipId};
 
 use crate::actions::CHANNEL_DELAY;
 use crate::kernel::{Entry, Request};
@@ -21,6 +22,11 @@ use crate::world::{Arp, Event, Payload, World};
 /// The longest time that a kernel without faults needs for a request. It is part of the delay of
 /// the reports.
 const KERNEL_DELAY: Duration = Duration::from_micros(300);
+
+/// Machines on the VIPs' network that are no nodes.
+const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 200));
+const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 254));
+const NEIGHBOUR_MAC: Mac = Mac([2, 0, 0, 0, 1, 0]);
 
 /// One guard process.
 #[derive(Debug, Clone)]
@@ -409,6 +415,9 @@ impl World {
         let silent: Vec<(usize, usize)> = match call.action {
             // These actions are frequent, or are meant to let the kernel answer.
             GuardAction::Report(_)
+            | GuardAction::ReadNetworks
+            | GuardAction::Ask(..)
+            | GuardAction::CheckSpreading(_)
             | GuardAction::Ping(..)
             | GuardAction::Probe(..)
             | GuardAction::UninstallFence(Some(_)) => Vec::new(),
@@ -632,6 +641,32 @@ impl World {
                 }
             }
             GuardAction::Probe(_, range, _) if range.start == 0 => self.record_loss("probe"),
+            GuardAction::ReadNetworks => self.read_networks(index, process),
+            GuardAction::Ask(interface, machines) => {
+                let machine = &self.machines[index];
+                for (address, _) in machines {
+                    let answers = if address == GATEWAY {
+                        machine.reaches_gateway == Some(true)
+                    } else {
+                        machine.reaches_neighbours
+                    };
+                    if answers {
+                        process.guard.handle(
+                            guard::GuardEvent::Heard(interface, address, NEIGHBOUR_MAC),
+                            local,
+                        );
+                    }
+                }
+            }
+            GuardAction::CheckSpreading(peers) => {
+                for (vip, peer) in peers {
+                    let reached = self.check_spreading(index, peer);
+                    process.guard.handle(
+                        guard::GuardEvent::SpreadingChecked(vip, peer, reached),
+                        local,
+                    );
+                }
+            }
             GuardAction::Resign(resignations) => {
                 for resignation in resignations {
                     let payload = Arc::new(Payload::Guard {
@@ -649,9 +684,41 @@ impl World {
             | GuardAction::CloseFence(_)
             | GuardAction::Probe(..)
             | GuardAction::Ping(..)
+            | GuardAction::ReadRoutes
             | GuardAction::AwaitRenewal
             | GuardAction::Pause(_) => {}
         }
+    }
+
+    fn read_networks(&self, index: usize, process: &mut GuardProcess) {
+        let machine = &self.machines[index];
+        let local = self.local(index);
+        let mut networks = Vec::new();
+        if self.common.watches_neighbours && machine.link {
+            // The neighbour sends ARP requests of its own.
+            if machine.reaches_neighbours {
+                process
+                    .guard
+                    .handle(guard::GuardEvent::Heard(0, NEIGHBOUR, NEIGHBOUR_MAC), local);
+            }
+            networks.push(guard::Network {
+                interface: 0,
+                vips: (0..process.guard.vips().len()).collect(),
+                gateways: Some(Vec::from_iter(machine.reaches_gateway.map(|_| GATEWAY))),
+                neighbours: vec![(NEIGHBOUR, Some(NEIGHBOUR_MAC))],
+            });
+        }
+        process
+            .guard
+            .handle(guard::GuardEvent::Networks(networks), local);
+    }
+
+    /// Whether the datagrams of the spread check come back from `peer`.
+    fn check_spreading(&self, index: usize, peer: Mac) -> bool {
+        let other = (0..self.machines.len()).find(|other| mac(*other) == peer);
+        let other = other.expect("a peer is a machine");
+        let pair = [&self.machines[index], &self.machines[other]];
+        pair.iter().all(|machine| machine.is_connected()) && self.network.connects(index, other)
     }
 
     /// Puts the fence around those of the VIPs that have a hold. It is open for the time that the

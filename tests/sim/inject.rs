@@ -1,6 +1,5 @@
 //! Injects faults into the running world, and heals them.
 
-use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use chinthe_core::timing::LEASE_RENEWAL;
@@ -9,12 +8,9 @@ use chinthe_core::{Input, Override, Voters};
 use crate::actions::CHANNEL_DELAY;
 use crate::faults::{Fault, OperatorCommand, Stall};
 use crate::kernel::{Entry, Request};
-use crate::machine::{Addresses, Machine, PathFaults, backend_address, backend_id, member, vip_id};
+use crate::machine::{Addresses, Machine, PathFaults, backend_address, backend_id, member};
 use crate::network::Quality;
 use crate::world::{Event, World};
-
-/// A machine on the VIPs' network that isn't a node.
-const NEIGHBOUR: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 77, 0, 200));
 
 impl World {
     /// Injects a fault, and lets some time pass.
@@ -89,7 +85,6 @@ impl World {
             }
             Fault::Neighbours { machine, reached } => {
                 self.machines[*machine].reaches_neighbours = *reached;
-                self.report_neighbours(*machine);
             }
             Fault::ConnectFailed { machine, backend } => {
                 let (backend, address) = (backend_id(*backend), backend_address(*backend));
@@ -182,7 +177,6 @@ impl World {
             // Two holders of an address see their conflict only if they have it in the same VIP.
             self.network.healed_at = self.now;
             self.reload(index);
-            self.report_neighbours(index);
         }
     }
 
@@ -196,25 +190,6 @@ impl World {
         if lists.is_some_and(|lists| lists.check_change(voters).is_ok()) {
             self.machines[index].voters = Some(voters.clone());
             self.reload(index);
-        }
-    }
-
-    /// A machine's guard reports whether it reaches other machines on the VIPs' network.
-    pub(crate) fn report_neighbours(&mut self, machine: usize) {
-        if !self.common.watches_neighbours || self.common.witness == Some(machine) {
-            return;
-        }
-        let address = self.machines[machine]
-            .reaches_neighbours
-            .then_some(NEIGHBOUR);
-        for vip in 0..self.common.vips {
-            self.send_input_now(
-                machine,
-                Input::Neighbour {
-                    vip: vip_id(vip),
-                    address,
-                },
-            );
         }
     }
 

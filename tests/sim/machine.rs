@@ -221,6 +221,8 @@ pub(crate) struct Machine {
     pub(crate) reaches: Vec<bool>,
     /// Whether it reaches other machines than the nodes on the VIPs' network.
     pub(crate) reaches_neighbours: bool,
+    /// Whether its gateway answers. `None` if it has none.
+    pub(crate) reaches_gateway: Option<bool>,
 }
 
 impl Machine {
@@ -229,6 +231,7 @@ impl Machine {
             checks: vec![true; node.checks.len()],
             reaches: vec![true; common.backends],
             reaches_neighbours: true,
+            reaches_gateway: None,
             node: node.clone(),
             config: 0,
             file: (node.clone(), 0),
@@ -443,7 +446,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         leader: common.grouped.then(|| vip_id(0)),
         has_notify: common.has_notify,
         is_all_active: common.is_all_active,
-        checks_spreading: false,
+        checks_spreading: common.is_all_active,
         has_service: true,
         local_ports: Vec::new(),
         is_routed: false,

@@ -338,13 +338,19 @@ fn a_holder_does_not_count_the_time_of_a_stall_as_time_without_neighbours() {
         },
     );
     let begin = world.now;
-    world.inject_for(
-        &Fault::Neighbours {
-            machine: 0,
-            reached: false,
-        },
-        milliseconds(100),
-    );
+    world.inject(&Fault::Neighbours {
+        machine: 0,
+        reached: false,
+    });
+    let has_neighbour = |world: &mut World| {
+        let local = world.local(0);
+        let advertised = world.daemon_mut(0).core.advertised(vip_id(0), local);
+        advertised.is_some_and(|vip| vip.neighbour.is_some())
+    };
+    while has_neighbour(&mut world) {
+        assert!(world.now.since(begin) < Duration::from_secs(2));
+        world.run_to(world.now + milliseconds(100));
+    }
     world.inject_for(
         &Fault::Stop {
             machine: 0,

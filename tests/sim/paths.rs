@@ -8,7 +8,7 @@ use chinthe_core::{Input, PathFailure, PortId};
 
 use crate::converged::converged;
 use crate::faults::Fault;
-use crate::machine::{Common, Listens, Node, PathFaults, vip_address, vip_id};
+use crate::machine::{Common, Listens, Node, PathFaults, vip_address};
 use crate::takeover::{cluster_of, cluster_with};
 use crate::trace::Trace;
 use crate::world::World;
@@ -481,24 +481,24 @@ fn only_a_client_on_the_same_port_outweighs_a_failed_check() {
 
 #[test]
 fn a_vip_leaves_a_node_whose_gateway_is_silent_only_while_another_gateway_answers() {
-    let mut world = cluster_with(3, 1, &checked(false));
+    let common = Common {
+        watches_neighbours: true,
+        ..checked(false)
+    };
+    let mut world = cluster_with(3, 1, &common);
+    // A guard reports a silent gateway after 6 s.
     for (answers, seconds, expected) in [
         ([Some(true), Some(true), Some(true)], 5, &[0][..]),
         // All nodes lose the gateway, and notice it at different times.
         ([Some(false), Some(true), Some(true)], 1, &[0]),
-        ([Some(false), Some(false), Some(false)], 10, &[0]),
+        ([Some(false), Some(false), Some(false)], 16, &[0]),
         ([Some(false), None, None], 10, &[0]),
+        ([Some(false), Some(false), None], 1, &[0]),
         ([Some(false), Some(false), Some(true)], 10, &[0, 2]),
         ([Some(true), Some(false), Some(true)], 10, &[2, 0]),
     ] {
-        for (machine, answers) in answers.into_iter().enumerate() {
-            world.send_input_now(
-                machine,
-                Input::Gateway {
-                    vip: vip_id(0),
-                    answers,
-                },
-            );
+        for (machine, answers) in world.machines.iter_mut().zip(answers) {
+            machine.reaches_gateway = answers;
         }
         assert_eq!(
             run(&mut world, Faults::default(), seconds).0,

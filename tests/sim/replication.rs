@@ -322,7 +322,13 @@ fn a_starting_node_is_not_ready_before_a_slow_transfer_is_complete() {
         cluster.world.now > began + 6 * SECOND,
         "the transfer is slower than every time limit"
     );
-    assert_eq!(cluster.kernels[1].len(), 20_000);
+    // The removal of a connection that has just closed can still be on its way.
+    let kernel = &cluster.kernels[1];
+    let replicated = cluster
+        .open
+        .iter()
+        .filter(|(open, _)| kernel.get(&open.key()) == Some(open));
+    assert_eq!(replicated.count(), 20_000);
 }
 
 #[test]

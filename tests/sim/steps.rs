@@ -159,6 +159,7 @@ impl World {
                     .map(|_| "hold"),
                 VipOrder::Release { .. } => Some("release"),
                 VipOrder::Reset(_)
+                | VipOrder::SetPeer(_)
                 | VipOrder::SetRing(_)
                 | VipOrder::Route { .. }
                 | VipOrder::Announce { .. } => None,

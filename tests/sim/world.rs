@@ -410,7 +410,6 @@ impl World {
         if self.common.witness != Some(index) {
             self.start_services(index, incarnation);
         }
-        self.report_neighbours(index);
         self.run_daemon(index);
     }
 

@@ -20,6 +20,9 @@ pub fn ideal_answer(output: &Output) -> Option<Input> {
             requested_at,
             competitors: Vec::new(),
         }),
-        VipOrder::SetRing(_) | VipOrder::Route { .. } | VipOrder::Announce { .. } => None,
+        VipOrder::SetRing(_)
+        | VipOrder::SetPeer(_)
+        | VipOrder::Route { .. }
+        | VipOrder::Announce { .. } => None,
     }
 }

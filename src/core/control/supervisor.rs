@@ -110,6 +110,7 @@ impl Supervisor {
                 VipOrder::Announce { .. }
                 | VipOrder::SetRing(_)
                 | VipOrder::Route { .. }
+                | VipOrder::SetPeer(_)
                 | VipOrder::Reset(_),
             ) => {}
             _ => self.has_unsent_orders = true,
@@ -396,6 +397,7 @@ fn inherited_vips(
                 hold,
                 is_hidden: vip.is_hidden(),
                 ring,
+                peer: vip.ring_view.peer,
                 routed_until,
             },
         )

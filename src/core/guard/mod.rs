@@ -5,23 +5,31 @@
 //! [`Guard::next_action`] one after the other. Any action can take long, because other programs
 //! lock the kernel, or because the process gets no CPU time. So the guard plans its work as steps,
 //! and each step decides with the time at which the step before it has finished.
+//!
+//! Periodic work follows the renewal of the leases, the guard's *tick*, so that an idle guard wakes
+//! rarely.
 
 mod protocol;
+mod reachability;
 mod ring;
+mod spread_check;
 mod vip;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::model::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, Timing};
 use crate::model::{Mac, Resignation, Time, VipId};
 
+use self::spread_check::{RingPackets, SpreadCheck};
 use self::vip::Hold;
 
 pub use self::protocol::{
     GuardVip, Inherited, InheritedHold, Part, ProbeTarget, Report, Reset, VipOrder, VipReport,
 };
+pub use self::reachability::{Network, ReachabilityWatch};
 pub use self::ring::{Ring, Shares};
 pub use self::vip::{GuardedVip, count_recent};
 
@@ -72,6 +80,24 @@ pub enum GuardEvent {
     Probed(usize, Mac),
     /// An address of a VIP has answered an ICMP echo request.
     EchoReply(usize),
+
+    /// The daemon has sent the MAC addresses of the other nodes.
+    Nodes(BTreeSet<Mac>),
+    /// Another node reaches this machine on the network of an interface.
+    TryNeighbour(usize, IpAddr),
+    /// An ARP or ND packet has arrived on an interface, from an address that is not a VIP.
+    Heard(usize, IpAddr, Mac),
+    /// The result of [`GuardAction::ReadNetworks`].
+    Networks(Vec<Network>),
+    /// The result of [`GuardAction::CheckSpreading`] for a VIP and its peer.
+    SpreadingChecked(usize, Mac, bool),
+    /// This node has passed packets on in a ring since the last renewal.
+    PassedOn {
+        /// The IP version of the packets.
+        is_ipv6: bool,
+        /// The host's firewall has let at least one out.
+        have_left: bool,
+    },
 }
 
 /// What the guard process does. It finishes an action before it asks for the next one, except for
@@ -142,6 +168,15 @@ pub enum GuardAction {
     Ping(usize, Range<usize>),
     /// Sends ARP or ND probes for a range of a VIP's addresses.
     Probe(usize, Range<usize>, ProbeTarget),
+    /// Passes the ARP packets of other machines to the guard, and then [`GuardEvent::Networks`].
+    ReadNetworks,
+    /// Starts to read the kernel's routes and neighbours again.
+    ReadRoutes,
+    /// Sends ARP or ND requests on an interface: by unicast to those machines that have a MAC address.
+    Ask(usize, Vec<(IpAddr, Option<Mac>)>),
+    /// Renews the spreading rules, and sends the datagrams of the spread check for VIPs to their
+    /// peers. [`GuardEvent::SpreadingChecked`] follows, with the replies since the round before.
+    CheckSpreading(Vec<(usize, Mac)>),
     /// Sends resignations to the other nodes, in the daemon's name.
     Resign(Vec<Resignation>),
     /// Waits for this time.
@@ -160,6 +195,8 @@ enum PlannedStep {
     ReportProbed(usize, Time),
     Announce,
     Renew,
+    /// Runs the rounds of the reachability check and of the spread check that are due.
+    Check,
     /// Continues or ends the inherited holds, after the kernel has added their addresses.
     Inherited(Vec<usize>),
     Start(Vec<NewHold>),
@@ -231,6 +268,15 @@ pub struct Guard {
     renewal_due: Time,
     /// The renewal that the kernel has not finished: when it began, and its VIPs.
     renewal: Option<(Time, Vec<usize>)>,
+    /// The checks run with the first renewal from this time on.
+    checks_due: Time,
+    /// When the new peers of the spread check get a round before the next tick.
+    quick_round_at: Option<Time>,
+    /// A renewal has made the checks due.
+    has_ticked: bool,
+    reachability: ReachabilityWatch,
+    /// For IPv4 and IPv6.
+    ring_packets: [RingPackets; 2],
 }
 
 impl Guard {
@@ -250,6 +296,11 @@ impl Guard {
             busy_since: None,
             renewal_due: now + LEASE_RENEWAL,
             renewal: None,
+            checks_due: now,
+            quick_round_at: None,
+            has_ticked: true,
+            reachability: ReachabilityWatch::default(),
+            ring_packets: Default::default(),
         };
         let inherited = guard.all(|vip| vip.hold.is_some());
         guard.then([
@@ -270,6 +321,19 @@ impl Guard {
     /// The VIPs, in the order of the configuration.
     pub fn vips(&self) -> &[GuardedVip] {
         &self.vips
+    }
+
+    /// The machines on the VIPs' networks.
+    pub fn reachability(&self) -> &ReachabilityWatch {
+        &self.reachability
+    }
+
+    /// Whether this node takes part in the spread check of a VIP. The check's datagrams bypass the
+    /// host's firewall. So while that drops the packets of a ring, the check has to fail: the old
+    /// holder then resets the connections that would hang.
+    pub fn checks_spreading(&self, vip: usize) -> bool {
+        let drops_packets = self.ring_packets.into_iter().any(RingPackets::are_dropped);
+        self.vips[vip].config.is_all_active || !drops_packets
     }
 
     /// Handles an event. Pass [`GuardEvent::Orders`] and [`GuardEvent::Deadline`] only when no
@@ -302,6 +366,7 @@ impl Guard {
                     PlannedStep::EndOverdueHolds,
                     PlannedStep::Renew,
                     PlannedStep::Announce,
+                    PlannedStep::Check,
                 ]);
             }
             GuardEvent::Finished(refused) => self.refused = refused,
@@ -366,6 +431,37 @@ impl Guard {
             }
             GuardEvent::Probed(vip, mac) => self.vips[vip].record_competitor(mac, now),
             GuardEvent::EchoReply(vip) => self.vips[vip].record_echo_reply(now),
+            GuardEvent::Nodes(nodes) => self.reachability.set_nodes(nodes, now),
+            GuardEvent::TryNeighbour(interface, address) => {
+                self.reachability.try_neighbour(interface, address, now);
+            }
+            GuardEvent::Heard(interface, address, mac) => {
+                self.reachability
+                    .record_packet(interface, address, mac, now);
+            }
+            GuardEvent::Networks(networks) => {
+                let actions = self.reachability.end_round(&networks, &self.vips, now);
+                self.actions.extend(actions);
+            }
+            GuardEvent::SpreadingChecked(vip, peer, reached) => {
+                let check = &mut self.vips[vip].spread_check;
+                if check.peer == Some(peer)
+                    && let Some(verdict) = check.record(reached)
+                {
+                    self.report(vip, VipReport::Reached(verdict));
+                } else if check.is_urgent() {
+                    self.quick_round_at
+                        .get_or_insert(now + spread_check::QUICK_ROUND);
+                }
+            }
+            GuardEvent::PassedOn { is_ipv6, have_left } => {
+                let needs_report = self.ring_packets[usize::from(is_ipv6)].record(have_left);
+                if needs_report {
+                    let are_dropped = self.ring_packets.iter().any(|packets| packets.is_reported);
+                    self.actions
+                        .push_back(GuardAction::Report(Report::RingPackets { are_dropped }));
+                }
+            }
         }
     }
 
@@ -391,8 +487,6 @@ impl Guard {
     /// When [`GuardEvent::Deadline`] is due, if ever.
     pub fn next_deadline(&self) -> Option<Time> {
         let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
-        let needs_renewal =
-            self.renewal.is_none() && self.vips.iter().any(GuardedVip::needs_renewal);
         let deadlines = holds.map(|hold| hold.until().min(hold.announcements.next_at()));
         let routes = self
             .vips
@@ -401,7 +495,9 @@ impl Guard {
             .filter_map(|vip| vip.routed_until);
         deadlines
             .chain(routes)
-            .chain(needs_renewal.then_some(self.renewal_due))
+            .chain(self.renewal.is_none().then_some(self.renewal_due))
+            .chain(self.quick_round_at)
+            .chain(self.reachability.round_ends_at)
             .min()
     }
 
@@ -469,6 +565,10 @@ impl Guard {
                         self.renewal_due = now;
                     }
                 }
+                VipOrder::SetPeer(peer) => {
+                    vip.spread_check = SpreadCheck::new(peer);
+                    self.quick_round_at = Some(now);
+                }
                 VipOrder::Reset(reset) => resets.push(GuardAction::CountConnections(at, reset)),
                 VipOrder::Announce { restart } => vip.announce_again(restart, now),
                 // The report `Probed` promises the daemon that it has got all replies that arrived
@@ -525,6 +625,7 @@ impl Guard {
                 self.act_for(due, GuardAction::Announce);
             }
             PlannedStep::Renew => self.renew(now),
+            PlannedStep::Check => self.check(now),
 
             PlannedStep::Inherited(vips) => self.continue_inherited(&vips, now),
             PlannedStep::Start(new) => self.start(new, now),
@@ -663,12 +764,52 @@ impl Guard {
             return;
         }
         self.renewal_due = now + LEASE_RENEWAL;
+        self.has_ticked |= now >= self.checks_due;
+        for (packets, is_version) in self
+            .ring_packets
+            .iter_mut()
+            .zip([IpAddr::is_ipv4, IpAddr::is_ipv6])
+        {
+            let has_ring = |vip: &GuardedVip| {
+                vip.ring().next.is_some() && vip.config.addresses.iter().any(is_version)
+            };
+            if !self.vips.iter().any(has_ring) {
+                packets.misses = 0;
+            }
+        }
         self.vips
             .iter_mut()
             .for_each(|vip| vip.forget_past_moves(now));
         let vips = self.all(|vip| vip.is_held(now) || vip.is_hidden);
         self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
         self.actions.push_back(GuardAction::Renew(vips));
+    }
+
+    fn check(&mut self, now: Time) {
+        let has_ticked = std::mem::take(&mut self.has_ticked);
+        if has_ticked {
+            // Each change of a ring causes a renewal, and must not make the checks fail sooner.
+            self.checks_due = now + LEASE_RENEWAL / 2;
+            self.reachability.tick(now);
+        }
+        if self
+            .reachability
+            .round_ends_at
+            .take_if(|at| now >= *at)
+            .is_some()
+        {
+            self.actions.push_back(GuardAction::ReadNetworks);
+        }
+        let is_quick_round = self.quick_round_at.take_if(|at| now >= *at).is_some();
+        if has_ticked || is_quick_round {
+            let mut due = self.all(|vip| has_ticked || vip.spread_check.is_urgent());
+            due.retain(|vip| self.checks_spreading(*vip));
+            let peers = due
+                .into_iter()
+                .filter_map(|vip| Some((vip, self.vips[vip].spread_check.peer?)));
+            self.actions
+                .push_back(GuardAction::CheckSpreading(peers.collect()));
+        }
     }
 
     fn continue_inherited(&mut self, vips: &[usize], now: Time) {

@@ -43,6 +43,8 @@ pub struct Inherited {
     pub is_hidden: bool,
     /// This node's place in the VIP's ring; see [`VipOrder::SetRing`].
     pub ring: Ring,
+    /// The peer of the spread check; see [`VipOrder::SetPeer`].
+    pub peer: Option<Mac>,
     /// Until when the route to a hidden VIP is announced; see [`VipOrder::Route`].
     pub routed_until: Option<Time>,
 }
@@ -76,6 +78,9 @@ pub enum VipOrder {
     /// Pass the packets of connections that this node doesn't have along this ring. There is no
     /// answer.
     SetRing(Ring),
+    /// Run the spread check with the node that passes packets on to this one, or would do so after
+    /// a move. The guard reports `Reached` when it has a verdict.
+    SetPeer(Option<Mac>),
     /// Reset these connections of local programs. The guard answers `Connections`, which can take
     /// long.
     Reset(Reset),
@@ -284,8 +289,7 @@ pub enum VipReport {
     /// Whether a gateway on the VIP's interface answers, for each IP version of the VIP that has
     /// one. `None` if it has none.
     Gateway(Option<bool>),
-    /// Whether the test packets of [`Shares::peer`](super::Shares::peer), the node that would pass
-    /// packets to this one, arrive here. Reported as soon as it is known, and after each change.
+    /// The verdict of the spread check: as soon as it is known, and after each change.
     Reached(bool),
     /// The guard has carried these resets out, and this many connections of local programs remain.
     Connections(Reset, u64),

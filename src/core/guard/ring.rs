@@ -28,8 +28,7 @@ impl Ring {
     pub const MAX_STEPS: u8 = 64;
 }
 
-/// How the holder spreads a VIP's new connections over the nodes, and whose packets this node
-/// expects.
+/// How the holder spreads a VIP's new connections over the nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shares {
     /// With `active = "all"`: the nodes that get equal shares of the new connections, sorted. Empty
@@ -37,9 +36,6 @@ pub struct Shares {
     pub nodes: Vec<Mac>,
     /// The number of nodes in the ring, as in [`Ring::steps`].
     pub steps: u8,
-    /// The node that passes packets on to this one, or would do so after a move. The guard checks
-    /// whether they arrive.
-    pub peer: Option<Mac>,
 }
 
 impl Shares {

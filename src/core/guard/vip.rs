@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::protocol::{GuardVip, Inherited, InheritedHold, Reset, VipReport};
 use super::ring::Ring;
+use super::spread_check::SpreadCheck;
 use crate::model::timing::FENCE_MARGIN;
 use crate::model::{Mac, Time};
 
@@ -65,6 +66,7 @@ pub struct GuardedVip {
     pub(super) lingers_until: Option<Time>,
     /// The ring that the daemon has last ordered.
     pub(super) ring: Ring,
+    pub(super) spread_check: SpreadCheck,
     /// With `announce = "route"`: until when this node keeps the VIP's route announced without
     /// holding the VIP.
     pub(super) routed_until: Option<Time>,
@@ -84,6 +86,7 @@ impl GuardedVip {
             hold,
             is_hidden,
             ring,
+            peer,
             routed_until,
         } = config.inherited;
         Self {
@@ -93,6 +96,7 @@ impl GuardedVip {
             left_at: None,
             lingers_until: None,
             ring,
+            spread_check: SpreadCheck::new(peer),
             routed_until: routed_until.filter(|until| now < *until),
             pinged_at: None,
             ping_answered_at: None,
@@ -163,14 +167,6 @@ impl GuardedVip {
         // Use the ordered end of the hold, even if the address's lease ends earlier: the lease may
         // still be renewed.
         Some(hold.fence_closes_at.since(now))
-    }
-
-    /// Whether the kernel has leases or rules for the VIP.
-    pub(super) fn needs_renewal(&self) -> bool {
-        self.hold.is_some()
-            || self.is_hidden
-            || self.left_at.is_some()
-            || self.lingers_until.is_some()
     }
 
     pub(super) fn forget_past_moves(&mut self, now: Time) {

@@ -610,7 +610,7 @@ impl VipInstance {
         self.ring_view.ring
     }
 
-    /// How the guard spreads new connections over the nodes, and whose test packets it expects.
+    /// How the guard spreads new connections over the nodes.
     pub fn shares(&self) -> &Shares {
         &self.ring_view.shares
     }
@@ -622,7 +622,7 @@ impl VipInstance {
 
     /// Whether the test packets of the node that would pass packets to this one fail to arrive.
     fn misses_packets(&self) -> bool {
-        self.shares().peer.is_some() && self.ring_view.is_reached == Some(false)
+        self.ring_view.peer.is_some() && self.ring_view.is_reached == Some(false)
     }
 
     /// Whether this node gets no share, because the packets that the holder spreads don't arrive.

@@ -59,8 +59,10 @@ pub(crate) struct RingView {
     pub(super) serves: bool,
     /// The kernel refuses the firewall rules that pass packets on to the next node.
     pub(crate) is_refused: bool,
-    /// Whether the test packets of [`Shares::peer`], the node that would pass packets to this one,
-    /// arrive here. `None` before the first result.
+    /// The node that passes packets on to this one, or would do so after a move.
+    #[serde(skip)]
+    pub(crate) peer: Option<Mac>,
+    /// Whether the test packets of `peer` arrive here. `None` before the first result.
     pub(crate) is_reached: Option<bool>,
     /// With `announce = "route"`: until when the guard keeps the VIP's route announced.
     pub(crate) routed_until: Option<Time>,
@@ -165,10 +167,7 @@ impl RingView {
             .iter()
             .map(|other| other.vip.mac)
             .chain(self.serves.then_some(role.mac));
-        let mut shares = Shares {
-            peer: peer(vip, role, holder, context),
-            ..Shares::default()
-        };
+        let mut shares = Shares::default();
         if vip.is_all_active {
             // With `announce = "route"` the router spreads the connections, so the guard gets no
             // nodes.
@@ -176,14 +175,12 @@ impl RingView {
             shares.nodes.sort_unstable();
             shares.steps = ring.steps;
         }
-        // Forget the result of the test packets when their sender changes. After an upgrade no
-        // earlier sender is known, so the old daemon's result stays.
-        if self
-            .shares
-            .peer
-            .is_some_and(|peer| Some(peer) != shares.peer)
-        {
-            self.is_reached = None;
+        let peer = peer(vip, role, holder, context);
+        if peer != self.peer {
+            // After an upgrade no earlier peer is known, so the old daemon's result stays.
+            self.is_reached.take_if(|_| self.peer.is_some());
+            self.peer = peer;
+            outputs.push(Output::Order(vip.id, VipOrder::SetPeer(peer)));
         }
         if self.shares != shares {
             self.shares = shares;
@@ -367,7 +364,7 @@ struct Other<'a> {
     is_skipped: bool,
 }
 
-/// The node whose test packets this one expects; see [`Shares::peer`]. That is the holder, or on
+/// The node whose test packets this one expects. That is the holder, or on
 /// the holder its likely successor. Only alive nodes count: a silent one would fail the test
 /// although it may only pause.
 fn peer(

@@ -89,8 +89,7 @@ pub enum Order {
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such
     /// services.
     SetForwarding(bool),
-    /// The shares by which a VIP's new connections are spread, and the peer to which the guard
-    /// sends its test datagrams.
+    /// The shares by which a VIP's new connections are spread.
     SetShares(VipId, Shares),
     /// Try to reach this machine on the VIP's network, because another node reaches it.
     TryNeighbour(VipId, IpAddr),
@@ -142,6 +141,7 @@ mod tests {
                     steps: Ring::MAX_STEPS,
                     is_in_doubt: false,
                 },
+                peer: Some(Mac::default()),
                 routed_until: Some(Time::from_nanos(u64::MAX)),
             },
         };

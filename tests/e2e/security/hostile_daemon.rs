@@ -499,9 +499,9 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
             Shares {
                 nodes: vec![mac],
                 steps: u8::MAX,
-                peer: Some(mac),
             },
         ));
+        orders.push(Order::Vip(id, VipOrder::SetPeer(Some(mac))));
         orders.push(Order::TryNeighbour(id, FOREIGN));
         let for_vip = [
             VipOrder::Release { drain: true },

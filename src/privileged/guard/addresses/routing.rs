@@ -16,7 +16,7 @@ use crate::guard::kernel::{Batch, Kernel, Neighbour, Refusals, Tables};
 use crate::guard::reporter::Reporter;
 use crate::netlink::requests::task_result;
 use chinthe_config::TUNNEL;
-use chinthe_core::Time;
+use chinthe_core::{Mac, Time};
 
 /// How often the kernel's routing and neighbour tables are read. The guard polls instead of
 /// following route events, because a routing daemon causes too many.
@@ -148,11 +148,12 @@ impl Routing {
     }
 
     /// The kernel's neighbours on an interface.
-    pub(crate) fn neighbours(&self, interface: u32) -> impl Iterator<Item = &Neighbour> {
+    pub(crate) fn neighbours(&self, interface: u32) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         self.survey
             .neighbours
             .iter()
             .filter(move |neighbour| neighbour.interface == interface)
+            .map(|neighbour| (neighbour.address, neighbour.mac))
     }
 }
 

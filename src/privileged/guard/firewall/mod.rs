@@ -246,9 +246,7 @@ impl Firewall {
         }
         self.report_trial();
         let rules = &mut self.ring_rules;
-        if let Some(are_dropped) = rules.check_copies() {
-            self.reporter.add(&Report::RingPackets { are_dropped });
-        }
+        rules.read_dumps(guard);
         if rules.has_refused_renewal() {
             rules.mark_as_unknown();
             self.update_ring_rules(guard, interfaces).await;

@@ -81,6 +81,7 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
+use crate::clock::now;
 use crate::guard::kernel::LOOPBACK;
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
@@ -92,7 +93,7 @@ use crate::netlink::rule::{Header, Meta, Rule, interface_name};
 use crate::netlink::{Attributes, Reply, Version, octets, request};
 use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
-use chinthe_core::guard::Ring;
+use chinthe_core::guard::{Guard, GuardEvent, Ring};
 use chinthe_wire::{path_check, spread_check};
 
 /// The netfilter hook for ARP packets that this machine sends (`NF_ARP_OUT`).
@@ -338,12 +339,6 @@ pub(crate) struct RingRules {
     /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
     /// made and whether any left the host.
     dumps: Vec<(Family, [PendingReply; 2])>,
-    /// For IPv4 and IPv6: how many renewals have found that copies were made but none left the
-    /// host, since one last left.
-    misses: [u32; 2],
-    /// For IPv4 and IPv6: the daemon was told that the firewall drops the copies, and none has left
-    /// since.
-    reported: [bool; 2],
     /// The answer to [`start_trial`](Self::start_trial), until it is read.
     trial: Option<PendingReply>,
     /// The trial has shown that the kernel refuses the rules that pass packets on.
@@ -365,8 +360,6 @@ impl RingRules {
             installed: None,
             renewals: Vec::new(),
             dumps: Vec::new(),
-            misses: [0; 2],
-            reported: [false; 2],
             trial: None,
             is_reduced: false,
             requests,
@@ -437,8 +430,6 @@ impl RingRules {
             {
                 let dump = |set| self.requests.send(dump_elements(family, &self.table, set));
                 self.dumps.push((family, ["copied", "sent"].map(dump)));
-            } else {
-                self.misses[usize::from(family == Family::Ipv6)] = 0;
             }
         }
         let reply = self.send(&tables);
@@ -458,47 +449,22 @@ impl RingRules {
         is_refused
     }
 
-    /// Evaluates the dumps of `copied` and `sent` since the last call. `Some(true)`: the host's
-    /// firewall drops the copies for the next node. `Some(false)`: it did so before, but they leave
-    /// again. `None`: nothing new.
-    pub(crate) fn check_copies(&mut self) -> Option<bool> {
-        let before = self.misses;
-        let reported = self.reported;
+    /// Passes the finished dumps of `copied` and `sent` to the guard.
+    pub(crate) fn read_dumps(&mut self, guard: &mut Guard) {
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
             Some(reply.ok()?.iter().any(|part| keys(part).next().is_some()))
         };
         self.dumps.retain_mut(|(family, [copied, sent])| {
-            let at = usize::from(*family == Family::Ipv6);
-            let misses = &mut self.misses[at];
             // `sent` was requested last, and the kernel answers in order. So when it has arrived,
             // both have.
             let Some(sent) = sent.take() else { return true };
-            match (copied.take().and_then(has_elements), has_elements(sent)) {
-                (_, Some(true)) => {
-                    self.reported[at] = false;
-                    *misses = 0;
-                }
-                (Some(true), Some(false)) => {
-                    *misses = misses.saturating_add(1);
-                    self.reported[at] |= *misses > 1;
-                }
-                _ => {}
+            let has_copied = copied.take().and_then(has_elements) == Some(true);
+            if let Some(have_left) = has_elements(sent).filter(|left| *left || has_copied) {
+                let is_ipv6 = *family == Family::Ipv6;
+                guard.handle(GuardEvent::PassedOn { is_ipv6, have_left }, now());
             }
             false
         });
-        // Report only from the second miss on. A single one can be a copy that was on its way while
-        // the sets were emptied.
-        let has_missed = self
-            .misses
-            .into_iter()
-            .zip(before)
-            .any(|(misses, before)| misses > before.max(1));
-        (has_missed || self.reported != reported).then_some(self.reported.contains(&true))
-    }
-
-    /// Whether the host's firewall currently drops the packets that this node passes on in a ring.
-    pub(crate) fn are_copies_dropped(&self) -> bool {
-        self.misses.iter().any(|misses| *misses > 1)
     }
 
     /// Makes the next change rewrite all of the ring's tables, because their content in the kernel

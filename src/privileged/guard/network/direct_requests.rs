@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::reachability::ReachabilityWatch;
 use crate::clock::now;
 use crate::guard::addresses::routing::Routing;
 use crate::guard::interfaces::Interfaces;
+use chinthe_core::guard::ReachabilityWatch;
 use chinthe_core::{Mac, Time};
 
 /// How many gateways of each IP version get a direct ARP or ND request with every announcement.
@@ -48,9 +48,7 @@ impl DirectRequests {
         let Some(open) = &interfaces.all[at].open else {
             return;
         };
-        let in_kernel = routing
-            .neighbours(open.link.index)
-            .map(|neighbour| (neighbour.address, neighbour.mac));
+        let in_kernel = routing.neighbours(open.link.index);
         // Where both know a machine, the MAC address that the guard has received itself replaces
         // the kernel's, because it is more recent.
         let mut known: BTreeMap<IpAddr, Option<Mac>> =
@@ -61,7 +59,7 @@ impl DirectRequests {
         let mut gateways: Vec<Recipient> = gateways.collect();
         // Skip machines without a known MAC address, and the cluster's own nodes, which accept
         // gratuitous ARP.
-        known.retain(|_, mac| mac.is_some_and(|mac| !reachability.is_node(mac)));
+        known.retain(|_, mac| mac.is_some_and(|mac| !reachability.nodes().contains(&mac)));
         gateways.retain(|(gateway, _)| !vips.contains(gateway));
         for (vip, (address, mac)) in self.choose(vips, &gateways, &Vec::from_iter(known), now()) {
             // Ignore a send error: the announcement before it has already reported that the

@@ -1,7 +1,6 @@
 //! The guard's packets: announcements, probes and their replies, and resignations.
 
 pub(super) mod direct_requests;
-pub(super) mod reachability;
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -9,11 +8,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::task::Poll;
 
-use self::reachability::ReachabilityWatch;
+use crate::clock::now;
+use crate::guard::addresses::routing::Routing;
 use crate::guard::interfaces::{Interface, Interfaces};
 use crate::guard::reporter::Reporter;
-use chinthe_core::guard::{GuardEvent, ProbeTarget, VipReport};
-use chinthe_core::{Message, Resignation};
+use chinthe_core::guard::{Guard, GuardEvent, Network, ProbeTarget, VipReport};
+use chinthe_core::{Mac, Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
 
@@ -116,12 +116,45 @@ pub(crate) fn probe(addresses: &[IpAddr], target: ProbeTarget, interface: &Inter
     }
 }
 
+/// Sends ARP or ND requests to machines. A send error looks like a missing reply.
+pub(crate) fn ask(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
+    let Some(open) = &interface.open else { return };
+    for (address, mac) in machines {
+        let _ = open.neighbours.ask(address, mac);
+    }
+}
+
+/// Passes the senders of ARP packets to the guard, and what the kernel has about each network.
+pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &mut Guard) {
+    let mut networks = Vec::new();
+    for (at, interface) in interfaces.all.iter().enumerate() {
+        let Some(open) = &interface.open else {
+            continue;
+        };
+        for (address, mac) in open.neighbours.read_senders() {
+            if interfaces.vip_with(address).is_none() {
+                guard.handle(GuardEvent::Heard(at, address, mac), now());
+            }
+        }
+        // The link's own report shows a missing carrier.
+        if open.link.up {
+            let index = open.link.index;
+            networks.push(Network {
+                interface: at,
+                vips: interfaces.vips_on(at).collect(),
+                gateways: routing
+                    .is_known()
+                    .then(|| routing.gateways(index).collect()),
+                neighbours: routing.neighbours(index).collect(),
+            });
+        }
+    }
+    guard.handle(GuardEvent::Networks(networks), now());
+}
+
 /// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
 /// each claim only once, and whether more packets may be queued.
-pub(crate) fn read_replies(
-    interfaces: &Interfaces,
-    reachability: &mut ReachabilityWatch,
-) -> (Vec<GuardEvent>, bool) {
+pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
     let mut events = Vec::new();
     let mut claims = BTreeSet::new();
     let mut more = false;
@@ -150,7 +183,7 @@ pub(crate) fn read_replies(
             match shown {
                 AddressUse::Claimed(address) => match vip_with(address) {
                     Some(vip) => drop(claims.insert((vip, mac))),
-                    None => reachability.record_packet(at, address, mac),
+                    None => events.push(GuardEvent::Heard(at, address, mac)),
                 },
                 AddressUse::Probed(address) => {
                     events.extend(vip_with(address).map(|vip| GuardEvent::Probed(vip, mac)));

@@ -27,13 +27,14 @@ use crate::guard::firewall::tables::Tables;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::InterfaceEvent;
 use crate::guard::network::direct_requests::DirectRequests;
-use crate::guard::network::reachability::ReachabilityWatch;
 use crate::guard::network::{self, Peers};
 use crate::guard::protocol::Order;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::{Channel, Received};
 use crate::netlink::drops;
+use crate::netlink::requests::task_result;
 use chinthe_core::guard::{Guard, GuardAction, GuardEvent, Report};
+use chinthe_core::timing::LEASE_RENEWAL;
 
 pub(super) use self::start::main;
 
@@ -52,7 +53,6 @@ struct GuardProcess {
     spreading: Spreading,
     tunnel: Tunnel,
     foreign: ForeignAddresses,
-    reachability: ReachabilityWatch,
     routing: Routing,
     direct_requests: DirectRequests,
     connections: Connections,
@@ -78,8 +78,6 @@ impl GuardProcess {
             if self.interfaces.recheck_at.is_some_and(|at| now() >= at) {
                 self.follow_interfaces(None).await;
             }
-            self.reachability
-                .watch(&self.interfaces, &mut self.routing, &self.reporter);
             self.routing.start_if_due(&self.interfaces);
             self.connections.start_if_ordered(self.guard.vips());
             self.waiting_clients
@@ -94,13 +92,10 @@ impl GuardProcess {
             {
                 self.follow_interfaces(None).await;
             }
-            let drops_copies = self.firewall.ring_rules.are_copies_dropped();
-            self.spreading.maintain(
-                drops_copies,
-                &self.interfaces,
-                &mut self.tables,
-                &self.reporter,
-            );
+            if self.spreading.is_outdated {
+                self.spreading
+                    .install(&self.guard, &self.interfaces, &mut self.tables);
+            }
             self.tables.maintain(rules_changed);
             self.firewall
                 .maintain(rules_changed, &mut self.guard, &self.interfaces)
@@ -112,14 +107,13 @@ impl GuardProcess {
                 self.interfaces.recheck_at,
                 self.foreign.check_at,
                 self.routing.deadline(),
-                self.spreading.deadline(),
                 self.tunnel.retry_at,
                 self.waiting_clients.deadline(),
             ];
             let deadline = due
                 .into_iter()
                 .flatten()
-                .fold(self.reachability.deadline(), Ord::min);
+                .fold(now() + LEASE_RENEWAL, Ord::min);
             let sleep = if more {
                 Duration::ZERO
             } else {
@@ -137,6 +131,11 @@ impl GuardProcess {
                     None => return Err(io::Error::other("the kernel's stream of changes has ended")),
                 },
                 () = self.firewall.rules_change() => rules_changed = true,
+                results = task_result(&mut self.spreading.round) => {
+                    for event in results {
+                        self.guard.handle(event, now());
+                    }
+                }
                 () = self.routing.await_result() => {}
                 () = self.connections.await_result(&self.reporter) => {}
                 () = self.waiting_clients.await_listing(&self.reporter) => {}
@@ -181,12 +180,13 @@ impl GuardProcess {
                     }
                 }
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
-                Order::SetNodes(macs) => self.reachability.set_nodes(macs),
+                Order::SetNodes(macs) => self.guard.handle(GuardEvent::Nodes(macs), now()),
                 Order::SetForwarding(has_forwarder) => self.firewall.set_forwarding(has_forwarder),
                 Order::SetShares(id, shares) => self.spreading.set_shares(id, shares),
                 Order::TryNeighbour(id, address) => {
                     if let Some(vip) = self.interfaces.vips.iter().find(|vip| vip.config.id == id) {
-                        self.reachability.try_neighbour(vip.interface, address);
+                        self.guard
+                            .handle(GuardEvent::TryNeighbour(vip.interface, address), now());
                     }
                 }
                 Order::SetDaemonUser(user) => self.connections.daemon_user = Some(user),
@@ -298,6 +298,13 @@ impl GuardProcess {
                     interfaces.of(vip),
                 );
             }
+            GuardAction::ReadNetworks => network::read_networks(interfaces, &self.routing, guard),
+            GuardAction::ReadRoutes => self.routing.mark_outdated(),
+            GuardAction::Ask(at, machines) => network::ask(machines, &interfaces.all[at]),
+            GuardAction::CheckSpreading(peers) => {
+                self.spreading
+                    .check(&peers, guard, interfaces, &mut self.tables);
+            }
             GuardAction::Resign(resignations) => self.peers.resign(resignations),
             GuardAction::Pause(time) => tokio::time::sleep(time).await,
             GuardAction::Exit => {
@@ -319,7 +326,6 @@ impl GuardProcess {
             interfaces,
             leases,
             routing,
-            reachability,
             ..
         } = self;
         let mut announced = vec![Vec::new(); interfaces.all.len()];
@@ -338,14 +344,14 @@ impl GuardProcess {
             .filter(|(_, addresses)| !addresses.is_empty())
         {
             self.direct_requests
-                .send(addresses, at, interfaces, routing, reachability);
+                .send(addresses, at, interfaces, routing, guard.reachability());
         }
     }
 
     /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard. Returns
     /// true if more may be queued.
     fn read_replies(&mut self) -> bool {
-        let (events, more) = network::read_replies(&self.interfaces, &mut self.reachability);
+        let (events, more) = network::read_replies(&self.interfaces);
         for event in events {
             self.guard.handle(event, now());
         }

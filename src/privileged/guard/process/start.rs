@@ -9,7 +9,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::{
     Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases,
-    Peers, ReachabilityWatch, Reporter, Routing, Spreading, Tables, Tunnel, WaitingClients,
+    Peers, Reporter, Routing, Spreading, Tables, Tunnel, WaitingClients,
 };
 use crate::clock::now;
 use crate::guard::firewall::{own_packets, shared_ports};
@@ -80,7 +80,6 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         tables,
         tunnel,
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
-        reachability: ReachabilityWatch::default(),
         routing: Routing::new(config.instance, reporter.clone()),
         direct_requests: DirectRequests::default(),
         connections: Connections::default(),

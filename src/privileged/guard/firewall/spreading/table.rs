@@ -37,15 +37,13 @@ const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
 /// choose the same bucket.
 const SEED: u32 = 7780;
 /// How long an address stays in the set `reached` after a test datagram has come back: long enough
-/// for the next one to return.
-const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(300));
+/// for the guard's next round to find it.
+const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(400));
 
 /// What the spreading rules need to know about a VIP. It has shares only with `active = "all"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpreadVip {
     pub(super) addresses: Vec<IpAddr>,
-    /// The nodes' shares of the clients. `peer` is left unset, so that a new peer doesn't cause a
-    /// rewrite of the rules.
     pub(super) shares: Shares,
     pub(super) interface: Link,
 }

@@ -1,7 +1,7 @@
 //! Whether the interfaces of the VIPs still reach other machines.
 //!
 //! A switch port can be dead although the link is up. The guard therefore asks a machine on each
-//! network a few times per second for its address, by ARP or ND. If no packet arrives, it asks all
+//! network at each tick for its address, by ARP or ND. If no packet arrives, it asks all
 //! machines that it knows there in quick succession, and reports after about a second that it
 //! reaches none. The daemon compares this with the other nodes.
 //!
@@ -15,24 +15,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::clock::now;
-use crate::guard::addresses::routing::Routing;
-use crate::guard::interfaces::Interfaces;
-use crate::guard::reporter::Reporter;
-use chinthe_core::guard::{Report, VipReport};
-use chinthe_core::{Mac, Time, VipId};
+use super::GuardAction;
+use super::protocol::{GuardVip, Report, VipReport};
+use super::vip::GuardedVip;
+use crate::model::{Mac, Time, VipId};
 
-/// The length of a round of the reachability check. In each round the guard reads the ARP and ND
-/// packets since the last round, and sends new requests.
-const ROUND: Duration = Duration::from_millis(400);
 /// The length of a round of the reachability check while no machine has answered and the result is
-/// still open.
+/// still open. Otherwise a round lasts from one tick of the guard to the next.
 const QUICK_ROUND: Duration = Duration::from_millis(50);
 /// After this many rounds without a packet, the guard reports that the interface reaches no
 /// machine. With 30 % packet loss, a single machine's answers are missing in so many rounds once in
 /// 800 cases.
 const SILENT_ROUNDS: u32 = 10;
-/// After this many silent rounds, the guard returns from `QUICK_ROUND` to `ROUND`. The daemon has
+/// After this many silent rounds, the guard returns from `QUICK_ROUND` to its tick. The daemon has
 /// decided by then whether to give up its VIPs.
 const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
 /// The machine that the guard asks is replaced by another one after it has been silent for this
@@ -44,173 +39,143 @@ const GATEWAY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many machines the guard remembers for each interface.
 const MAX_KNOWN: usize = 16;
 
+/// What the kernel has about the network of an interface with a carrier.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Network {
+    /// The guard process's number for the interface.
+    pub interface: usize,
+    /// The VIPs on the interface.
+    pub vips: Vec<usize>,
+    /// The gateways of its routes. `None` until the routes have been read.
+    pub gateways: Option<Vec<IpAddr>>,
+    /// The entries of the kernel's neighbour table.
+    pub neighbours: Vec<(IpAddr, Option<Mac>)>,
+}
+
 /// Checks by ARP and ND whether each interface of the VIPs still reaches other machines and its
 /// gateways.
-#[derive(Debug, Default)]
-pub(crate) struct ReachabilityWatch {
-    /// The state of each interface, in the order of the guard's interfaces.
-    interfaces: Vec<Reachability>,
+#[derive(Debug, Clone, Default)]
+pub struct ReachabilityWatch {
+    interfaces: BTreeMap<usize, Reachability>,
     /// The MAC addresses of the cluster's nodes.
     nodes: BTreeSet<Mac>,
     /// What was last reported to the daemon about the gateways of each VIP.
     reported_gateways: BTreeMap<VipId, Option<bool>>,
-    /// When the current round ends.
-    round_ends_at: Time,
+    round_began_at: Time,
+    /// When the current round ends. `None` if it lasts until the next tick.
+    pub(super) round_ends_at: Option<Time>,
 }
 
 impl ReachabilityWatch {
-    /// When [`watch`](Self::watch) is due.
-    pub(crate) fn deadline(&self) -> Time {
-        self.round_ends_at
-    }
-
-    /// Sets the MAC addresses of the cluster's nodes.
-    pub(crate) fn set_nodes(&mut self, nodes: BTreeSet<Mac>) {
-        for interface in &mut self.interfaces {
-            interface.remove(&nodes);
-        }
-        self.nodes = nodes;
-        self.round_ends_at = Time::ZERO;
-    }
-
-    /// Adds a machine that another node reaches to those that the guard asks, and starts the next
-    /// round at once.
-    pub(crate) fn try_neighbour(&mut self, interface: usize, address: IpAddr) {
-        self.interface(interface).try_neighbour(address);
-        self.round_ends_at = Time::ZERO;
-    }
-
-    /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
-    pub(crate) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac) {
-        if let Some(gateway) = self.interface(interface).gateways.get_mut(&address) {
-            gateway.answer = Some((now(), mac));
-        }
-        if !address.is_unspecified() && !self.nodes.contains(&mac) {
-            self.interface(interface).record_packet(address, mac);
-        }
+    /// The MAC addresses of the cluster's other nodes.
+    pub fn nodes(&self) -> &BTreeSet<Mac> {
+        &self.nodes
     }
 
     /// The machines on an interface from which packets have arrived, with their MAC addresses.
-    pub(crate) fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
-        let known = self
-            .interfaces
-            .get(interface)
-            .into_iter()
-            .flat_map(|interface| &interface.known);
+    pub fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+        let interface = self.interfaces.get(&interface).into_iter();
+        let known = interface.flat_map(|interface| &interface.known);
         known
             .filter(|known| known.mac.is_some())
             .map(|known| (known.address, known.mac))
     }
 
-    pub(crate) fn is_node(&self, mac: Mac) -> bool {
-        self.nodes.contains(&mac)
-    }
-
-    fn interface(&mut self, interface: usize) -> &mut Reachability {
-        if self.interfaces.len() <= interface {
-            self.interfaces
-                .resize_with(interface + 1, Reachability::default);
+    pub(super) fn set_nodes(&mut self, nodes: BTreeSet<Mac>, now: Time) {
+        for interface in self.interfaces.values_mut() {
+            interface.remove(&nodes);
         }
-        &mut self.interfaces[interface]
+        self.nodes = nodes;
+        self.round_ends_at = Some(now);
     }
 
-    /// Ends the current round of the reachability check if that is due, reports what has changed,
-    /// and sends the requests of the next round.
-    pub(crate) fn watch(
+    /// Adds a machine that another node reaches to those that the guard asks, and starts the next
+    /// round at once.
+    pub(super) fn try_neighbour(&mut self, interface: usize, address: IpAddr, now: Time) {
+        self.interfaces
+            .entry(interface)
+            .or_default()
+            .try_neighbour(address);
+        self.round_ends_at = Some(now);
+    }
+
+    /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
+    pub(super) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac, now: Time) {
+        let interface = self.interfaces.entry(interface).or_default();
+        if let Some(gateway) = interface.gateways.get_mut(&address) {
+            gateway.answer = Some((now, mac));
+        }
+        if !address.is_unspecified() && !self.nodes.contains(&mac) {
+            interface.record_packet(address, mac);
+        }
+    }
+
+    /// Makes the end of the round due, as soon as the machines have had time to reply.
+    pub(super) fn tick(&mut self, now: Time) {
+        self.round_ends_at
+            .get_or_insert(now.max(self.round_began_at + QUICK_ROUND));
+    }
+
+    /// Ends a round. Returns the reports of what has changed, and the requests of the next round.
+    pub(super) fn end_round(
         &mut self,
-        interfaces: &Interfaces,
-        routing: &mut Routing,
-        reporter: &Reporter,
-    ) {
-        if now() < self.round_ends_at {
-            return;
-        }
-        let mut is_any_unclear = false;
+        networks: &[Network],
+        vips: &[GuardedVip],
+        now: Time,
+    ) -> Vec<GuardAction> {
+        let is_vip = |address: &IpAddr| {
+            vips.iter()
+                .any(|vip| vip.config.addresses.contains(address))
+        };
+        let report = |vip: &GuardVip, report| GuardAction::Report(Report::Vip(vip.id, report));
         let reported_gateways = std::mem::take(&mut self.reported_gateways);
-        for (at, interface) in interfaces.all.iter().enumerate() {
-            let Some(open) = &interface.open else {
-                continue;
-            };
-            for (address, mac) in open.neighbours.read_senders() {
-                if interfaces.vip_with(address).is_none() {
-                    self.record_packet(at, address, mac);
-                }
-            }
-            // Skip an interface without a carrier. The daemon learns of that from the link's own
-            // report.
-            if !open.link.up {
-                continue;
-            }
-            let gateways = routing
-                .gateways(interface.index())
-                .filter(|gateway| interfaces.vip_with(*gateway).is_none());
-            for (address, mac) in self
-                .interface(at)
-                .gateways_to_ask(gateways, &interface.vips)
-            {
-                let _ = open.neighbours.ask(address, mac);
-                // Use quick rounds until a gateway has answered, because this node may preempt only
-                // after that.
-                is_any_unclear |= mac.is_none();
-            }
-            for vip in interfaces
-                .vips_on(at)
-                .map(|vip| &interfaces.vips[vip].config)
-                .filter(|_| routing.is_known())
-            {
-                let answers = self.interface(at).reaches_gateway(&vip.addresses);
+        let mut actions = Vec::new();
+        let mut is_any_unclear = false;
+        for network in networks {
+            let interface = self.interfaces.entry(network.interface).or_default();
+            let own = || network.vips.iter().map(|vip| &vips[*vip].config);
+            let addresses: Vec<IpAddr> = own().flat_map(|vip| &vip.addresses).copied().collect();
+            let gateways = network.gateways.iter().flatten().copied();
+            let gateways = gateways.filter(|gateway| !is_vip(gateway));
+            let mut requests = interface.gateways_to_ask(gateways.clone(), &addresses, now);
+            // Use quick rounds until a gateway has answered, because this node may preempt only
+            // after that.
+            is_any_unclear |=
+                network.gateways.is_none() || requests.iter().any(|(_, mac)| mac.is_none());
+            for vip in own().filter(|_| network.gateways.is_some()) {
+                let answers = interface.reaches_gateway(&vip.addresses, now);
                 self.reported_gateways.insert(vip.id, answers);
                 if reported_gateways.get(&vip.id) != Some(&answers) {
-                    reporter.add(&Report::Vip(vip.id, VipReport::Gateway(answers)));
+                    actions.push(report(vip, VipReport::Gateway(answers)));
                 }
             }
-            if (1..=SILENT_ROUNDS).contains(&self.interface(at).silent) {
-                self.suggest_neighbours(at, interfaces, routing);
-            }
-            let reachability = self.interface(at);
-            if let Some(Answering(address)) = reachability.end_round() {
-                for vip in interfaces.vips_on(at) {
-                    reporter.add(&Report::Vip(
-                        interfaces.vips[vip].config.id,
-                        VipReport::Neighbour { address },
-                    ));
+            if (1..=SILENT_ROUNDS).contains(&interface.silent) {
+                let neighbours = network.neighbours.iter().copied();
+                for (address, mac) in neighbours.chain(gateways.map(|gateway| (gateway, None))) {
+                    let is_node = mac.is_some_and(|mac| self.nodes.contains(&mac));
+                    if !is_node && !is_vip(&address) {
+                        interface.suggest(address, mac);
+                    }
                 }
             }
-            if reachability.silent == 1 {
-                routing.mark_outdated();
+            if let Some(Answering(address)) = interface.end_round() {
+                actions.extend(own().map(|vip| report(vip, VipReport::Neighbour { address })));
             }
-            is_any_unclear |= reachability.is_unclear();
-            for (address, mac) in reachability.to_ask() {
-                // A send error is ignored, and looks like a missing reply.
-                let _ = open.neighbours.ask(address, mac);
+            if interface.silent == 1 {
+                actions.push(GuardAction::ReadRoutes);
             }
+            is_any_unclear |= interface.is_unclear();
+            requests.extend(interface.to_ask());
+            actions.push(GuardAction::Ask(network.interface, requests));
         }
-        self.round_ends_at = now()
-            + if is_any_unclear || !routing.is_known() {
-                QUICK_ROUND
-            } else {
-                ROUND
-            };
-    }
-
-    /// Adds the machines that the kernel knows on an interface: its neighbours, and the gateways.
-    fn suggest_neighbours(&mut self, at: usize, interfaces: &Interfaces, routing: &Routing) {
-        let index = interfaces.all[at].index();
-        let neighbours = routing
-            .neighbours(index)
-            .map(|neighbour| (neighbour.address, neighbour.mac));
-        for (address, mac) in
-            neighbours.chain(routing.gateways(index).map(|gateway| (gateway, None)))
-        {
-            if interfaces.vip_with(address).is_none() && !mac.is_some_and(|mac| self.is_node(mac)) {
-                self.interface(at).suggest(address, mac);
-            }
-        }
+        self.round_began_at = now;
+        self.round_ends_at = is_any_unclear.then(|| now + QUICK_ROUND);
+        actions
     }
 }
 
 /// What the guard knows of the machines on one interface's network.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 struct Reachability {
     /// The known machines. The one from which a packet arrived last comes first.
     known: Vec<Neighbour>,
@@ -234,9 +199,9 @@ struct Gateway {
 
 impl Gateway {
     /// The gateway's MAC address, if it has answered within the last `time`.
-    fn mac_within(&self, time: Duration) -> Option<Mac> {
+    fn mac_within(&self, time: Duration, now: Time) -> Option<Mac> {
         self.answer
-            .filter(|(at, _)| now().since(*at) < time)
+            .filter(|(at, _)| now.since(*at) < time)
             .map(|(_, mac)| mac)
     }
 }
@@ -275,6 +240,7 @@ impl Reachability {
         &mut self,
         present: impl Iterator<Item = IpAddr>,
         vips: &[IpAddr],
+        now: Time,
     ) -> Vec<(IpAddr, Option<Mac>)> {
         let present =
             present.filter(|gateway| vips.iter().any(|vip| vip.is_ipv4() == gateway.is_ipv4()));
@@ -288,19 +254,19 @@ impl Reachability {
         let due = self
             .gateways
             .iter_mut()
-            .filter(|(_, gateway)| now() >= gateway.due_at);
+            .filter(|(_, gateway)| now >= gateway.due_at);
         let ask = |(address, gateway): (&IpAddr, &mut Gateway)| {
-            gateway.due_at = now() + GATEWAY_INTERVAL;
+            gateway.due_at = now + GATEWAY_INTERVAL;
             // Ask by broadcast if the gateway has been silent for a while, because its MAC address
             // may have changed.
-            (*address, gateway.mac_within(GATEWAY_TIMEOUT / 3))
+            (*address, gateway.mac_within(GATEWAY_TIMEOUT / 3, now))
         };
         due.map(ask).collect()
     }
 
     /// Whether a gateway answers for each IP version of a VIP that has gateways. `None` if there is
     /// no gateway. See [`VipReport::Gateway`].
-    fn reaches_gateway(&self, vip: &[IpAddr]) -> Option<bool> {
+    fn reaches_gateway(&self, vip: &[IpAddr], now: Time) -> Option<bool> {
         let versions = [true, false]
             .into_iter()
             .filter(|is_ipv4| vip.iter().any(|ip| ip.is_ipv4() == *is_ipv4));
@@ -310,7 +276,7 @@ impl Reachability {
                 .iter()
                 .filter(|(address, _)| address.is_ipv4() == is_ipv4);
             gateways
-                .map(|(_, gateway)| gateway.mac_within(GATEWAY_TIMEOUT).is_some())
+                .map(|(_, gateway)| gateway.mac_within(GATEWAY_TIMEOUT, now).is_some())
                 .max()
         });
         answers.min()
@@ -478,10 +444,10 @@ mod tests {
     #[test]
     fn nodes_of_the_cluster_do_not_count() {
         let mut watch = ReachabilityWatch::default();
-        watch.record_packet(0, CLIENT, MAC);
-        watch.set_nodes([MAC].into());
-        watch.record_packet(0, GATEWAY, MAC);
-        assert!(watch.interfaces[0].known.is_empty());
+        watch.record_packet(0, CLIENT, MAC, Time::ZERO);
+        watch.set_nodes([MAC].into(), Time::ZERO);
+        watch.record_packet(0, GATEWAY, MAC, Time::ZERO);
+        assert!(watch.interfaces[&0].known.is_empty());
     }
 
     #[test]
