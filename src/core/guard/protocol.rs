@@ -233,6 +233,8 @@ pub enum Part {
     TunnelRules,
     /// The rules that keep the host's NAT away from the messages between the nodes.
     OwnPackets,
+    /// The rules for `service.forward = "kernel"`. The guard removes those that no forwarder keeps.
+    Forwarding,
 }
 
 /// A report about one VIP.

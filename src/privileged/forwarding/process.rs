@@ -102,10 +102,10 @@ impl ForwarderProcess {
     /// After the daemon's death, waits for the longest lease and then removes the rules. Until the
     /// VIPs have left this node, the kernel would reset the connections without the rules. Returns
     /// early if another process, such as the next forwarder, changes the table.
-    fn clean_up_after_lease(mut self) -> io::Result<()> {
+    fn clean_up_after_lease(self) -> io::Result<()> {
         let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
-            if self.rules.take_foreign_change(&self.reconciler.desired) {
+            if self.rules.take_foreign_change() {
                 return Ok(());
             }
             poll_for(&mut [PollFd::new(&self.rules, PollFlags::IN)], left)?;
@@ -161,7 +161,7 @@ impl ForwarderProcess {
         match order {
             Order::SetDesiredState(desired) => self.set_desired(desired)?,
             Order::Stop => self.is_stopped = true,
-            Order::UseSpareOwner => self.rules.use_spare_owner(attached),
+            Order::UseSpareOwner => self.rules.keeper.use_spare_owner(attached),
             Order::Deliver { from, message } => {
                 // Ignore messages that can't be decoded: the peer may run another version.
                 for message in decode(&message).unwrap_or_default() {
@@ -182,7 +182,7 @@ impl ForwarderProcess {
         if self.refusal.is_some() {
             return Ok(());
         }
-        if desired.frontends != self.reconciler.desired.frontends || !self.rules.are_installed {
+        if desired.frontends != self.reconciler.desired.frontends || self.rules.missing.is_some() {
             self.rules.install(&desired);
         }
         self.reconciler

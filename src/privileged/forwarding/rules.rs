@@ -1,16 +1,13 @@
-//! Keeps the forwarder's two [tables](super::table) in the kernel, although other programs change
-//! or remove them.
+//! The forwarder's two [tables](super::table) in the kernel.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use rustix::net::netlink::NETFILTER;
-
-use crate::netlink::nf_tables::{
-    Batch, TableName, dump_elements, element, keys, read_changes, watch_changes,
-};
-use crate::netlink::{Version, adopt_socket, open_socket, port, request};
+use crate::netlink::Version;
+use crate::netlink::keeper::{Group, Keeper};
+use crate::netlink::nf_tables::{Batch, TableName, dump_elements, element, keys};
+use chinthe_core::guard::Part;
 
 use super::protocol::{DesiredState, Key, Missing};
 use super::settings::missing_setting;
@@ -20,79 +17,65 @@ use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 /// install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Installs the forwarder's nftables rules, and watches them for changes by other programs.
+const MAIN: Group = Group::Main(Part::Forwarding);
+const SPARE: Group = Group::Spare(Part::Forwarding);
+
+/// Installs the forwarder's nftables rules, and checks whether the kernel forwards.
 pub(super) struct Rules {
-    /// The netlink socket for requests to the kernel.
-    requests: OwnedFd,
-    /// The netlink port id of `requests`. Events carry the port id of their cause, so this process
-    /// can ignore its own changes.
-    port: u32,
-    /// The kernel's events of changed firewall rules.
+    pub(super) keeper: Keeper,
+    /// A copy of the keeper's socket for events.
     changes: OwnedFd,
-    /// The socket for the spare table, from the daemon.
-    spare_owner: Option<OwnedFd>,
-    /// The spare table has to be installed again later, because the forwarder of a crashed daemon
-    /// has not ended yet and still owns it.
-    is_spare_due: bool,
     check_at: Instant,
-    pub(super) are_installed: bool,
     /// Why the kernel does not forward; `None` if it does.
     pub(super) missing: Option<Missing>,
 }
 
 impl Rules {
     pub(super) fn open() -> io::Result<Self> {
-        let requests = open_socket(Some(NETFILTER), 0)?;
+        let keeper = Keeper::open();
+        let changes = keeper.changes.as_ref();
+        let changes = changes.ok_or_else(|| io::Error::other("the kernel has no nf_tables"))?;
         Ok(Self {
-            port: port(&requests)?,
-            requests,
-            changes: watch_changes()?,
-            spare_owner: None,
-            is_spare_due: false,
+            changes: changes.try_clone()?,
+            keeper,
             check_at: Instant::now(),
-            are_installed: false,
             missing: Some(Missing::starting()),
         })
     }
 
-    pub(super) fn use_spare_owner(&mut self, socket: Option<OwnedFd>) {
-        self.spare_owner = socket.and_then(|socket| adopt_socket(socket).ok());
-    }
-
-    /// Replaces the rules in the main table and in the spare table, and records in `missing` if
-    /// that fails.
+    /// Replaces the rules in the main table and in the spare table.
     pub(super) fn install(&mut self, desired: &DesiredState) {
-        let installed = write(desired, &self.requests, &table_name(desired));
-        self.install_spare(desired);
-        self.are_installed = installed.is_ok();
-        self.check_settings(desired);
-        if let Err(error) = installed {
-            let hint =
-                "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)";
-            self.missing = Some(Missing {
-                reason: format!("the kernel refused the rules: {error}"),
-                hint: hint.into(),
+        self.keeper
+            .set_with_spare(Part::Forwarding, &table_name(desired), |name| {
+                let mut table = table::install(name, &desired.frontends);
+                table.optional = table::optional_rules(name).into();
+                vec![table]
             });
-        }
+        self.check(desired);
     }
 
     /// Installs the rules again if another program has changed them, or if the kernel has refused
     /// them. Returns whether the periodic check was due.
     pub(super) fn maintain(&mut self, desired: &DesiredState) -> bool {
-        let was_changed = self.take_foreign_change(desired);
+        let was_changed = self.take_foreign_change();
         // Do nothing before the daemon's first order, because the table's name and content are
         // still unknown.
         if desired.frontends.is_empty() {
             return false;
         }
         let is_due = Instant::now() >= self.check_at;
-        if was_changed || (is_due && !self.are_installed) {
-            self.install(desired);
-        } else if is_due {
-            self.check_settings(desired);
+        let is_refused = self.keeper.refusal(MAIN).is_some();
+        if was_changed || is_due && is_refused {
+            self.keeper.restore(MAIN);
         }
-        if self.is_spare_due {
-            self.install_spare(desired);
+        // The forwarder of a crashed daemon owns the spare table until it ends.
+        let is_spare_due =
+            !is_refused && self.keeper.refusal(SPARE) == Some(io::ErrorKind::PermissionDenied);
+        if is_spare_due {
+            self.keeper.restore(SPARE);
+        }
+        if was_changed || is_due || is_spare_due {
+            self.check(desired);
         }
         is_due
     }
@@ -107,9 +90,10 @@ impl Rules {
         is_lost: impl Fn(Key) -> bool,
     ) -> io::Result<()> {
         let name = table_name(desired);
+        let request = |bytes| self.keeper.requests.send(bytes).wait_blocking();
         for version in Version::ALL {
             let set = version.named("unknown");
-            let dump = request(&self.requests, &dump_elements(FAMILY, &name, &set))?.accepted()?;
+            let dump = request(dump_elements(FAMILY, &name, &set))?.accepted()?;
             let mut unknown = dump.iter().flat_map(|part| keys(part)).peekable();
             if unknown.peek().is_some() {
                 let lost = unknown.filter(|key| table::read_key(key).is_some_and(&is_lost));
@@ -120,7 +104,7 @@ impl Rules {
                     lost.map(element),
                     LONGEST_RETRANSMISSION,
                 );
-                request(&self.requests, &batch.encode())?;
+                request(batch.encode())?;
             }
         }
         Ok(())
@@ -128,34 +112,30 @@ impl Rules {
 
     /// Reads the queued nftables events. Returns whether another process has changed the
     /// forwarder's table since the last call.
-    pub(super) fn take_foreign_change(&mut self, desired: &DesiredState) -> bool {
-        read_changes(&self.changes, &[table_name(desired)], &[self.port]).contains(&FAMILY)
+    pub(super) fn take_foreign_change(&self) -> bool {
+        !self.keeper.take_foreign_changes().is_empty()
     }
 
     /// Removes the main table. The kernel removes the spare table when the last copy of its owner's
     /// socket is closed.
-    pub(super) fn remove(&self, desired: &DesiredState) -> io::Result<()> {
-        request(
-            &self.requests,
-            &Batch::removal(FAMILY, &table_name(desired)).encode(),
-        )
-        .map(drop)
+    pub(super) fn remove(&mut self, desired: &DesiredState) -> io::Result<()> {
+        self.keeper
+            .set(MAIN, vec![Batch::removal(FAMILY, &table_name(desired))]);
+        self.keeper.flush().wait_blocking()
     }
 
-    /// Installs the spare table. A failure is not reported: old kernels refuse tables with an
-    /// owner, and forwarding works without it.
-    fn install_spare(&mut self, desired: &DesiredState) {
-        let Some(owner) = &self.spare_owner else {
-            return;
-        };
-        let installed = write(desired, owner, &table_name(desired).spare());
-        self.is_spare_due =
-            installed.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
-    }
-
-    fn check_settings(&mut self, desired: &DesiredState) {
+    /// Waits until the kernel has the rules, and records in `missing` why it doesn't forward.
+    fn check(&mut self, desired: &DesiredState) {
+        let _ = self.keeper.flush().wait_blocking();
         let frontends = desired.frontends.iter().map(|frontend| &frontend.address);
-        self.missing = missing_setting(&desired.interfaces, frontends);
+        self.missing = match self.keeper.take_results().pop() {
+            Some((_, Some(error))) => Some(Missing {
+                reason: format!("the kernel refused the rules: {error}"),
+                hint: "it needs nf_tables with NAT (Linux 5.2, the modules nft_nat and nft_numgen)"
+                    .into(),
+            }),
+            _ => missing_setting(&desired.interfaces, frontends),
+        };
         self.check_at = Instant::now() + CHECK_INTERVAL;
     }
 }
@@ -165,17 +145,6 @@ impl AsFd for Rules {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.changes.as_fd()
     }
-}
-
-/// Rewrites a table in place. If the kernel refuses that, removes the table and creates it again.
-fn write(desired: &DesiredState, socket: &OwnedFd, name: &TableName) -> io::Result<()> {
-    let table = table::install(name, &desired.frontends);
-    let send = |batch: &Batch| request(socket, &batch.encode())?.accepted().map(drop);
-    send(&table).or_else(|_| send(&table.after_removal()))?;
-    for rules in table::optional_rules(name) {
-        let _ = send(&rules);
-    }
-    Ok(())
 }
 
 fn table_name(desired: &DesiredState) -> TableName {

@@ -8,6 +8,7 @@
 mod attributes;
 pub(crate) mod drops;
 pub(crate) mod forward_rules;
+pub(crate) mod keeper;
 pub(crate) mod nf_tables;
 pub(crate) mod requests;
 pub(crate) mod rule;

@@ -152,10 +152,6 @@ impl TableName {
     pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
         Self::new(&format!("{}_{suffix}", self.text))
     }
-
-    pub(crate) fn is_spare(&self) -> bool {
-        self.is_spare
-    }
 }
 
 /// The key of a map that is a part of one rule.
@@ -204,9 +200,13 @@ impl Operation {
 /// Changes of one table that the kernel makes together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Batch {
-    family: Family,
-    table: TableName,
+    pub(super) family: Family,
+    pub(super) table: TableName,
     changes: Vec<(Operation, Attributes)>,
+    /// The number of sets so far.
+    sets: u32,
+    /// Rules that the [keeper](super::keeper) adds afterwards, and that old kernels may refuse.
+    pub(crate) optional: Vec<Batch>,
 }
 
 impl Batch {
@@ -215,6 +215,8 @@ impl Batch {
             family,
             table: table.clone(),
             changes: Vec::new(),
+            sets: 0,
+            optional: Vec::new(),
         }
     }
 
@@ -260,8 +262,36 @@ impl Batch {
         batch
     }
 
+    pub(super) fn is_removal(&self) -> bool {
+        matches!(self.changes.last(), Some((Operation::RemoveTable, _)))
+    }
+
+    /// Whether both batches differ at most in the elements of named sets.
+    pub(super) fn has_rules_of(&self, other: &Self) -> bool {
+        let [own, other] = [self, other].map(|batch| {
+            batch
+                .changes
+                .iter()
+                .filter(|change| !changes_elements(change))
+        });
+        own.eq(other)
+    }
+
+    /// The changes that replace the elements of named sets, if there are any.
+    pub(super) fn renewal(&self) -> Option<Self> {
+        let mut batch = Self::new(self.family, &self.table);
+        batch.changes.extend(
+            self.changes
+                .iter()
+                .filter(|change| changes_elements(change))
+                .cloned(),
+        );
+        (!batch.changes.is_empty()).then_some(batch)
+    }
+
     /// Adds a change. Its first attribute, the table's name, is added here.
     pub(crate) fn add(&mut self, operation: Operation, attributes: &Attributes) {
+        self.sets += u32::from(operation == Operation::AddSet);
         self.changes.push((
             operation,
             Attributes::new()
@@ -374,7 +404,7 @@ impl Batch {
     /// An id for a new set that is unique within the request. It includes the family, because one
     /// request can have a table of each family.
     fn next_set_number(&self) -> u32 {
-        (self.family as u32) << 24 | self.changes.len() as u32
+        (self.family as u32) << 24 | self.sets
     }
 
     /// Adds a map for the next rule. Its value is given by type and length.
@@ -484,6 +514,16 @@ impl Batch {
     pub(crate) fn encode(&self) -> Vec<u8> {
         encode_together(std::slice::from_ref(self))
     }
+}
+
+/// Whether a change is about the elements of a named set. Those of an anonymous map are a part of
+/// its rule.
+fn changes_elements((operation, change): &(Operation, Attributes)) -> bool {
+    let mut anonymous = attributes(change.as_bytes(), NFTA_SET_ELEM_LIST_SET_ID);
+    matches!(
+        operation,
+        Operation::AddElements | Operation::RemoveElements
+    ) && anonymous.next().is_none()
 }
 
 /// A list of interfaces for a hook.
@@ -618,22 +658,21 @@ pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
-/// Reads all queued nftables events. Returns the families in which another program has changed one
-/// of the `tables`. `own_ports` are the netlink port ids of this process. Changes are missed if the
-/// kernel has dropped events.
-pub(crate) fn read_changes(
+/// Reads all queued nftables events. Returns the keys of the `tables` that a socket other than
+/// `own_port` has changed. Changes are missed if the kernel has dropped events.
+pub(crate) fn read_changes<K: Ord + Copy>(
     events: &OwnedFd,
-    tables: &[TableName],
-    own_ports: &[u32],
-) -> BTreeSet<Family> {
+    tables: &[(K, Family, &TableName)],
+    own_port: u32,
+) -> BTreeSet<K> {
     let mut changed = BTreeSet::new();
     // Ignore a read error: the changes that were found before it still count.
     let _ = read_events(events, |packet| {
-        changed.extend(
-            tables
-                .iter()
-                .flat_map(|table| changed_families(packet, table, own_ports)),
-        );
+        for (key, family, table) in tables {
+            if changed_families(packet, table, &[own_port]).contains(family) {
+                changed.insert(*key);
+            }
+        }
     });
     changed
 }

@@ -97,6 +97,11 @@ impl Requests {
 }
 
 impl<T> PendingReply<T> {
+    /// Waits in a process that has no tokio runtime.
+    pub(crate) fn wait_blocking(self) -> io::Result<T> {
+        self.0.blocking_recv().unwrap_or_else(|_| Err(not_sent()))
+    }
+
     pub(crate) async fn wait(self) -> io::Result<T> {
         self.0.await.unwrap_or_else(|_| Err(not_sent()))
     }

@@ -368,6 +368,7 @@ impl Problem {
                     Part::Spreading => {
                         "it needs the modules nft_fwd_netdev and nft_hash, outside of a user namespace; `active = \"holder\"` works without them"
                     }
+                    Part::Forwarding => "it needs nf_tables with NAT",
                     Part::Ring => RING_NEEDS,
                     Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
                     Part::OwnPackets => {

@@ -4,8 +4,6 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::clock::now;
@@ -17,7 +15,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::netlink::nf_tables::{self, Family, INPUT, OUTPUT, PREROUTING, TableName};
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
-use crate::netlink::{Version, octets, request};
+use crate::netlink::{Version, octets};
 use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 use chinthe_core::guard::{Part, Report};
@@ -38,8 +36,6 @@ const FIRST_LINK_LOCAL: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0);
 /// Maintains the VXLAN tunnel between the nodes. It exists only if a VIP has `announce = "route"`.
 pub(crate) struct Tunnel {
     reporter: Reporter,
-    /// The socket for the spare table, which protects the tunnel during a reload of the firewall.
-    spare_owner: Option<Arc<OwnedFd>>,
     /// The addresses of the VIPs with `announce = "route"`.
     vips: Vec<IpAddr>,
     /// The addresses of the other nodes. `None` until the daemon has sent them; until then the
@@ -58,7 +54,6 @@ impl Tunnel {
         config: &GuardConfig,
         kernel: &Kernel,
         tables: &mut Tables,
-        spare_owner: Option<Arc<OwnedFd>>,
         reporter: Reporter,
     ) -> Self {
         let routed = config.vips.iter().filter(|vip| vip.is_routed);
@@ -67,7 +62,6 @@ impl Tunnel {
             .collect();
         let mut tunnel = Self {
             reporter,
-            spare_owner,
             vips,
             peers: None,
             installed: Default::default(),
@@ -176,16 +170,14 @@ impl Tunnel {
     /// removes both.
     fn set_rules(&self, node: Option<IpAddr>, tables: &mut Tables) {
         let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
-        let content = |name: &TableName| node.map(|node| table(name, node, &peers, &self.vips));
+        let content = |name: &TableName| match node {
+            Some(node) => vec![table(name, node, &peers, &self.vips)],
+            None => vec![nf_tables::Batch::removal(Family::Inet, name)],
+        };
         let name = tables.name(Part::TunnelRules);
-        tables.set(Part::TunnelRules, content(&name));
-        if let Some(owner) = self.spare_owner.clone() {
-            let removal = || nf_tables::Batch::removal(Family::Inet, &name.spare());
-            let spare = content(&name.spare()).unwrap_or_else(removal).encode();
-            // Ignore the result: old kernels refuse the spare table, and the tunnel works without
-            // it.
-            tables.requests.run(move |_| request(&owner, &spare));
-        }
+        tables
+            .keeper
+            .set_with_spare(Part::TunnelRules, &name, content);
     }
 
     /// Applies changes to the tunnel, and schedules a retry if the kernel refuses one. Returns

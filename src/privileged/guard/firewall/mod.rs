@@ -1,4 +1,5 @@
-//! The guard's firewall tables: the [`fence`](self::fence), and the rules of the [`ring`].
+//! The guard's firewall tables: the [`fence`], the [`ring`], and the other
+//! [`tables`].
 //!
 //! The guard undoes what other programs do to them: a reload of the host's firewall removes them,
 //! or loads a saved copy.
@@ -10,17 +11,16 @@ pub(crate) mod shared_ports;
 pub(crate) mod spreading;
 pub(crate) mod tables;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::unix::AsyncFd;
 
 use self::fence::{Fence, FencedVip, Table, numbers};
 use self::ring::{RingAddress, RingRules, RingTables};
+use self::tables::Tables;
 use crate::clock::now;
 use crate::forwarding::conntrack_setting;
 use crate::guard::interfaces::{Interface, Interfaces};
@@ -35,8 +35,7 @@ use chinthe_wire::beacon;
 /// disappears between the listing and the installation.
 const INSTALL_ATTEMPTS: usize = 3;
 
-/// The guard's nftables tables for the fence and for the ring. They are missing if the kernel has
-/// no `nf_tables`.
+/// The guard's nftables tables. They are missing if the kernel has no `nf_tables`.
 pub(crate) struct Firewall {
     reporter: Reporter,
     table: TableName,
@@ -44,26 +43,21 @@ pub(crate) struct Firewall {
     last_fence_report: Option<Report>,
     pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
-    /// The daemon has reported that no service has `forward = "kernel"`.
-    is_forwarding_unused: bool,
+    pub(crate) tables: Tables,
 }
 
 impl Firewall {
     /// Opens the connections to the kernel. Nothing is changed yet.
-    pub(crate) fn open(
-        config: &GuardConfig,
-        spare_owner: Option<Arc<OwnedFd>>,
-        reporter: Reporter,
-    ) -> Self {
+    pub(crate) fn open(config: &GuardConfig, tables: Tables, reporter: Reporter) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,
             fence: Fence::open(config.timing, table.clone(), now()),
             last_fence_report: None,
-            ring_rules: RingRules::open(table.clone(), config.timing.rule_lifetime(), spare_owner),
+            ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),
             table,
             changes: watch_changes().and_then(async_socket).ok(),
-            is_forwarding_unused: false,
+            tables,
         }
     }
 
@@ -161,20 +155,23 @@ impl Firewall {
                 .collect(),
             now(),
         );
-        self.ring_rules.renew(self.ring_tables(vips, interfaces));
+        self.ring_rules
+            .renew(self.ring_tables(vips, interfaces), &mut self.tables.keeper);
     }
 
     pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
         self.report_trial();
         let tables = self.ring_tables(guard.vips(), interfaces);
-        if let Err(error) = self
-            .reporter
-            .wait_for(self.ring_rules.replace(tables))
-            .await
-        {
-            self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
-            guard.handle(GuardEvent::RingRulesRefused, now());
+        let keeper = &mut self.tables.keeper;
+        let has_changed = self.ring_rules.set(tables, keeper);
+        if has_changed && let Err(error) = self.reporter.wait_for(keeper.wait(Part::Ring)).await {
+            self.handle_refused_ring(&error, guard);
         }
+    }
+
+    fn handle_refused_ring(&self, error: &io::Error, guard: &mut Guard) {
+        self.reporter.trouble(format!("open connections end when a VIP moves, because the kernel refuses the rules for them: {error}"));
+        guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
     /// Reports whether the kernel has accepted the trial installation of the ring's rules, as soon
@@ -190,20 +187,6 @@ impl Firewall {
         RingTables {
             is_reduced: self.ring_rules.is_reduced,
             ..ring_tables(vips, interfaces)
-        }
-    }
-
-    pub(crate) fn set_forwarding(&mut self, has_forwarder: bool) {
-        self.is_forwarding_unused = !has_forwarder;
-        self.remove_unused_forwarding();
-    }
-
-    /// Removes the forwarder's table if no service has `forward = "kernel"`. Such a table is left
-    /// from a killed process or from a saved ruleset, and would divert the clients of a proxied
-    /// service.
-    fn remove_unused_forwarding(&self) {
-        if self.is_forwarding_unused {
-            self.ring_rules.remove_forwarding();
         }
     }
 
@@ -232,34 +215,25 @@ impl Firewall {
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
-        let own_ports = [self.fence.port(), self.ring_rules.port()];
-        let changed = match &self.changes {
-            Some(socket) if rules_changed => read_changes(
-                socket.get_ref(),
-                std::slice::from_ref(&self.table),
-                &own_ports,
-            ),
-            _ => BTreeSet::new(),
-        };
-        if changed.contains(&Family::Inet) {
-            self.remove_unused_forwarding();
+        let mut is_fence_changed = false;
+        if let Some(socket) = self.changes.as_ref().filter(|_| rules_changed) {
+            let fence = [((), Family::Netdev, &self.table)];
+            is_fence_changed =
+                !read_changes(socket.get_ref(), &fence, self.fence.port()).is_empty();
+            for group in self.tables.keeper.take_foreign_changes() {
+                self.tables.keeper.restore(group);
+            }
         }
         self.report_trial();
-        let rules = &mut self.ring_rules;
-        rules.read_dumps(guard);
-        if rules.has_refused_renewal() {
-            rules.mark_as_unknown();
-            self.update_ring_rules(guard, interfaces).await;
-        } else if ring::FAMILIES.iter().any(|family| changed.contains(family)) {
-            rules.mark_as_unknown();
-            self.ring_rules
-                .renew(self.ring_tables(guard.vips(), interfaces));
+        self.ring_rules.read_dumps(guard);
+        if let Some(error) = self.tables.report_results(&self.reporter) {
+            self.handle_refused_ring(&error, guard);
         }
         let fence = &mut self.fence;
         for (vip, is_open) in fence.finished_check() {
             guard.handle(GuardEvent::FenceChecked(vip, is_open), now());
         }
-        let was_removed = fence.was_removed(changed.contains(&Family::Netdev), now());
+        let was_removed = fence.was_removed(is_fence_changed, now());
         let is_due = fence
             .install_at()
             .is_some_and(|install_at| now() >= install_at);

@@ -75,25 +75,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::time::Duration;
-
-use rustix::net::netlink::NETFILTER;
 
 use crate::clock::now;
 use crate::guard::kernel::LOOPBACK;
+use crate::netlink::keeper::{Group, Keeper};
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
     PREROUTING, TYPE_INTERFACE_NAME, TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element,
     encode_together, keys, pair,
 };
-use crate::netlink::requests::{PendingReply, Requests};
+use crate::netlink::requests::PendingReply;
 use crate::netlink::rule::{Header, Meta, Rule, interface_name};
-use crate::netlink::{Attributes, Reply, Version, octets, request};
+use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::TUNNEL;
 use chinthe_core::Mac;
-use chinthe_core::guard::{Guard, GuardEvent, Ring};
+use chinthe_core::guard::{Guard, GuardEvent, Part, Ring};
 use chinthe_wire::{path_check, spread_check};
 
 /// The netfilter hook for ARP packets that this machine sends (`NF_ARP_OUT`).
@@ -112,7 +109,7 @@ const AFTER_CONNTRACK: i32 = -140;
 const AFTER_DNAT: i32 = -90;
 
 /// The nftables families in which the ring has a table.
-pub(crate) const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
+const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
@@ -246,15 +243,8 @@ impl RingTables {
     }
 
     /// Builds the batch that writes the ring's table of a family, or removes it if it is not
-    /// needed. If the rules equal those of `installed`, only the sets are written. That matters on
-    /// a busy node, where `is_in_doubt` changes often and must not add more load.
-    fn table(
-        &self,
-        name: &TableName,
-        family: Family,
-        installed: Option<&Self>,
-        lifetime: Duration,
-    ) -> Batch {
+    /// needed. What changes often, such as `is_in_doubt`, is in sets, so that it needs no new rules.
+    fn table(&self, name: &TableName, family: Family, lifetime: Duration) -> Batch {
         if !self.has_table(family) {
             return Batch::removal(family, name);
         }
@@ -263,18 +253,8 @@ impl RingTables {
         }
         let version = Version::ALL[usize::from(family == Family::Ipv6)];
         let rings = self.rings(family);
-        let has_rules = installed.is_some_and(|old| {
-            old.has_table(family)
-                && old.is_reduced == self.is_reduced
-                && old.has_tracked_bridge == self.has_tracked_bridge
-                && old.rings(family) == rings
-        });
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
-        let mut batch = if has_rules {
-            Batch::new(family, name)
-        } else {
-            Batch::rewrite(family, name, comment)
-        };
+        let mut batch = Batch::rewrite(family, name, comment);
         add_sets(
             &mut batch,
             version,
@@ -284,9 +264,6 @@ impl RingTables {
         );
         let macs = self.own_macs.iter().map(|mac| element(&mac.0));
         batch.add_expiring_set("own_macs", (TYPE_MAC, 6), None, macs, lifetime);
-        if has_rules {
-            return batch;
-        }
         add_silencing(&mut batch, version);
         if !self.is_reduced {
             add_closed_ports(&mut batch, version);
@@ -311,13 +288,13 @@ impl RingTables {
 /// The ring's IPv4 table with all kinds of rules, to probe the kernel's features. It matches no
 /// packet.
 pub(crate) fn example_table(name: &TableName) -> Batch {
-    RingTables::example().table(name, Family::Ipv4, None, CHECK_LIFETIME)
+    RingTables::example().table(name, Family::Ipv4, CHECK_LIFETIME)
 }
 
 /// Adds a table with all kinds of rules, and removes it in the same transaction.
 fn trial(family: Family) -> Batch {
     let name = TableName::new("chinthe_trial");
-    let mut batch = RingTables::example().table(&name, family, None, CHECK_LIFETIME);
+    let mut batch = RingTables::example().table(&name, family, CHECK_LIFETIME);
     batch.add(Operation::RemoveTable, &Attributes::new());
     batch
 }
@@ -328,14 +305,8 @@ pub(crate) struct RingRules {
     table: TableName,
     /// How long the rules apply without a renewal.
     lifetime: Duration,
-    requests: Requests,
-    /// The socket for the spare tables.
-    spare_owner: Option<Arc<OwnedFd>>,
-    /// The state from which the tables in the kernel were built. `None` if their content is
-    /// unknown.
+    /// The state from which the tables were last built.
     installed: Option<RingTables>,
-    /// The answers to renewals that the kernel has not finished, or that were not read yet.
-    renewals: Vec<PendingReply>,
     /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
     /// made and whether any left the host.
     dumps: Vec<(Family, [PendingReply; 2])>,
@@ -346,41 +317,26 @@ pub(crate) struct RingRules {
 }
 
 impl RingRules {
-    /// Opens the connection to the kernel. `spare_owner` is the socket for the spare tables.
-    pub(crate) fn open(
-        table: TableName,
-        lifetime: Duration,
-        spare_owner: Option<Arc<OwnedFd>>,
-    ) -> Self {
-        let requests = Requests::start("ring", Some(NETFILTER));
+    pub(crate) fn new(table: TableName, lifetime: Duration) -> Self {
         Self {
             table,
             lifetime,
-            spare_owner,
             installed: None,
-            renewals: Vec::new(),
             dumps: Vec::new(),
             trial: None,
             is_reduced: false,
-            requests,
         }
-    }
-
-    /// The netlink port id of the socket for the ring's rules. Events carry it, so the guard can
-    /// ignore its own changes.
-    pub(crate) fn port(&self) -> u32 {
-        self.requests.port()
     }
 
     /// Starts a trial installation of the ring's rules, to see whether the kernel supports them.
     /// Does not wait. It runs at the guard's start, because loading the modules later would delay a
     /// takeover.
-    pub(crate) fn start_trial(&mut self) {
+    pub(crate) fn start_trial(&mut self, keeper: &Keeper) {
         // Try IPv6 separately and ignore the result: a kernel without IPv6 can still drain the IPv4
         // addresses.
-        self.requests.send(trial(Family::Ipv6).encode());
+        keeper.requests.send(trial(Family::Ipv6).encode());
         let needed = encode_together(&[Family::Arp, Family::Ipv4].map(trial));
-        self.trial = Some(self.requests.send(needed));
+        self.trial = Some(keeper.requests.send(needed));
     }
 
     /// The result of the trial installation, as soon as the kernel has answered. It is returned
@@ -392,61 +348,42 @@ impl RingRules {
         Some(result.map(drop))
     }
 
-    /// Replaces the ring's rules if they have changed. They are in force when this returns.
-    pub(crate) async fn replace(&mut self, tables: RingTables) -> io::Result<()> {
-        if self.installed.as_ref() == Some(&tables) {
-            return Ok(());
+    /// Passes the ring's rules to the keeper. Returns false if the kernel has them already.
+    pub(crate) fn set(&mut self, tables: RingTables, keeper: &mut Keeper) -> bool {
+        let is_refused = keeper.refusal(Group::Main(Part::Ring)).is_some();
+        let is_needed = FAMILIES.into_iter().any(|family| tables.has_table(family));
+        if self.installed.as_ref() == Some(&tables) && !(is_refused && is_needed) {
+            return false;
         }
-        self.renewals.clear();
-        let reply = self.send(&tables);
-        self.installed = None;
-        if let Some(reply) = reply
-            && reply.wait().await.and_then(Reply::accepted).is_err()
-        {
-            for family in FAMILIES {
-                let replacement = self.requests.send(
-                    tables
-                        .table(&self.table, family, None, self.lifetime)
-                        .after_removal()
-                        .encode(),
-                );
-                if tables.has_table(family) {
-                    replacement.wait().await?.accepted()?;
-                }
-            }
-        }
+        keeper.set_with_spare(Part::Ring, &self.table, |name| {
+            FAMILIES
+                .map(|family| tables.table(name, family, self.lifetime))
+                .into()
+        });
         self.installed = Some(tables);
-        Ok(())
+        true
     }
 
     /// Renews the expiring elements of the ring's tables, and updates the rules to `tables`. Does
     /// not wait for the kernel.
-    pub(crate) fn renew(&mut self, tables: RingTables) {
+    pub(crate) fn renew(&mut self, tables: RingTables, keeper: &mut Keeper) {
         for family in [Family::Ipv4, Family::Ipv6] {
             // Dump the sets `copied` and `sent` first, because the renewal empties them.
             if tables
                 .addresses_in(family)
                 .any(|address| address.ring.next.is_some())
             {
-                let dump = |set| self.requests.send(dump_elements(family, &self.table, set));
+                let dump = |set| {
+                    keeper
+                        .requests
+                        .send(dump_elements(family, &self.table, set))
+                };
                 self.dumps.push((family, ["copied", "sent"].map(dump)));
             }
         }
-        let reply = self.send(&tables);
-        self.renewals.extend(reply);
-        self.installed = Some(tables);
-    }
-
-    /// Whether the kernel has refused a renewal since the last call.
-    pub(crate) fn has_refused_renewal(&mut self) -> bool {
-        let mut is_refused = false;
-        self.renewals.retain_mut(|renewal| {
-            renewal
-                .take()
-                .map(|reply| is_refused |= reply.is_err())
-                .is_none()
-        });
-        is_refused
+        if !self.set(tables, keeper) {
+            keeper.renew(Part::Ring);
+        }
     }
 
     /// Passes the finished dumps of `copied` and `sent` to the guard.
@@ -465,66 +402,6 @@ impl RingRules {
             }
             false
         });
-    }
-
-    /// Makes the next change rewrite all of the ring's tables, because their content in the kernel
-    /// is no longer known.
-    pub(crate) fn mark_as_unknown(&mut self) {
-        self.installed = None;
-    }
-
-    /// Waits until the kernel has carried out all requests.
-    pub(crate) async fn finish(&self) {
-        // Send a request that changes nothing, and wait for it. Requests run in order, so all
-        // earlier ones are done then.
-        let _ = self
-            .requests
-            .send(dump_elements(Family::Arp, &self.table, "draining"))
-            .wait()
-            .await;
-    }
-
-    /// Removes the tables of the forwarder. Does not wait for the kernel.
-    pub(crate) fn remove_forwarding(&self) {
-        for table in [&self.table, &self.table.spare()] {
-            self.requests
-                .send(Batch::removal(Family::Inet, table).encode());
-        }
-    }
-
-    /// Rewrites the ring's tables that are needed, and removes the others. Returns the pending
-    /// reply for the main tables that are or were in use, if there are any.
-    fn send(&self, tables: &RingTables) -> Option<PendingReply> {
-        let installed = self.installed.as_ref();
-        // The families that are in use share one request. Each other family gets a removal of its
-        // own, which may fail because the kernel lacks that family.
-        let (needed, mut others): (Vec<Family>, Vec<Family>) =
-            FAMILIES.into_iter().partition(|family| {
-                tables.has_table(*family) || installed.is_some_and(|old| old.has_table(*family))
-            });
-        others.retain(|_| installed.is_none());
-        let send = |table: &TableName, families: &[Family]| {
-            let tables: Vec<Batch> = families
-                .iter()
-                .map(|family| tables.table(table, *family, installed, self.lifetime))
-                .collect();
-            (!tables.is_empty()).then(|| {
-                let owner = self.spare_owner.clone().filter(|_| table.is_spare());
-                let bytes = encode_together(&tables);
-                self.requests
-                    .run(move |socket| request(owner.as_deref().unwrap_or(socket), &bytes))
-            })
-        };
-        let reply = send(&self.table, &needed);
-        // Ignore the result for the spare tables: old kernels refuse them, and the ring works
-        // without them.
-        let spare = self.table.spare();
-        send(&spare, &needed);
-        for family in others {
-            send(&self.table, &[family]);
-            send(&spare, &[family]);
-        }
-        reply
     }
 }
 

@@ -1,127 +1,89 @@
-//! The firewall tables that the guard only has to keep in the kernel: those for shared ports, the
-//! tunnel, spreading, and its own packets.
+//! The names of the guard's nftables tables, and the reports of those that the kernel refuses.
 
-use std::collections::BTreeMap;
+use std::io;
 use std::os::fd::OwnedFd;
 
-use rustix::net::netlink::NETFILTER;
-
 use crate::guard::reporter::Reporter;
-use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
-use crate::netlink::requests::{PendingReply, Requests};
+use crate::netlink::keeper::{Group, Keeper};
+use crate::netlink::nf_tables::{Batch, Family, TableName};
 use chinthe_core::guard::Part;
 
-/// The guard's nftables tables other than those of the fence and the ring, one for each `Part`. No
-/// method waits for the kernel, except [`remove`](Self::remove).
+/// The parts with one table: its family, the suffix of its name, and what an error message calls
+/// its rules.
+#[rustfmt::skip]
+const PARTS: [(Part, Family, &str, &str); 4] = [
+    (Part::SharedPorts, Family::Inet, "ports", "shared ports"),
+    (Part::TunnelRules, Family::Inet, "tunnel", "the tunnel"),
+    (Part::OwnPackets, Family::Inet, "messages", "the messages between the nodes"),
+    (Part::Spreading, Family::Netdev, "spread", "passing packets on"),
+];
+
+/// All nftables tables of the guard except the fence.
 pub(crate) struct Tables {
     instance: TableName,
-    reporter: Reporter,
-    pub(crate) requests: Requests,
-    /// The kernel's events of changed rules. `None` if it has no `nf_tables`.
-    changes: Option<OwnedFd>,
-    by_part: BTreeMap<Part, Table>,
+    pub(crate) keeper: Keeper,
 }
 
-struct Table {
-    /// The batch that installs the table. `None` if the table must not exist.
-    content: Option<Batch>,
-    installation: Option<PendingReply>,
-}
-
-/// For the table of a part: its family, the suffix of its name, and what an error message calls its
-/// rules.
-fn describe(part: Part) -> (Family, &'static str, &'static str) {
-    match part {
-        Part::SharedPorts | Part::Routes => (Family::Inet, "ports", "shared ports"),
-        Part::Tunnel | Part::TunnelRules => (Family::Inet, "tunnel", "the tunnel"),
-        Part::OwnPackets => (Family::Inet, "messages", "the messages between the nodes"),
-        Part::Spreading | Part::Ring => (Family::Netdev, "spread", "passing packets on"),
-    }
+fn describe(part: Part) -> Option<(Part, Family, &'static str, &'static str)> {
+    PARTS.into_iter().find(|(known, ..)| *known == part)
 }
 
 impl Tables {
     /// Opens the connection to the kernel. Nothing is changed yet.
-    pub(crate) fn open(instance: u8, reporter: Reporter) -> Self {
-        let requests = Requests::start("tables", Some(NETFILTER));
-        let changes = watch_changes().ok();
+    pub(crate) fn open(instance: u8, spare_owner: Option<OwnedFd>) -> Self {
+        let mut keeper = Keeper::open();
+        keeper.use_spare_owner(spare_owner);
         Self {
             instance: TableName::of_instance(instance),
-            reporter,
-            requests,
-            changes,
-            by_part: BTreeMap::new(),
+            keeper,
         }
     }
 
     pub(crate) fn name(&self, part: Part) -> TableName {
-        self.instance.with_suffix(describe(part).1)
-    }
-
-    /// Installs the table of a part if its content has changed. `None` removes the table, even one
-    /// that an earlier guard has left.
-    pub(crate) fn set(&mut self, part: Part, content: Option<Batch>) {
-        if self
-            .by_part
-            .get(&part)
-            .is_none_or(|table| table.content != content)
-        {
-            self.install(part, content);
+        match describe(part) {
+            Some((.., suffix, _)) => self.instance.with_suffix(suffix),
+            None => self.instance.clone(),
         }
     }
 
-    /// Reports refusals, and installs tables again that another program has changed.
-    /// `rules_changed`: the kernel has reported changes of its firewall rules.
-    pub(crate) fn maintain(&mut self, rules_changed: bool) {
-        for (part, table) in &mut self.by_part {
-            let Some(reply) = table.installation.as_mut().and_then(PendingReply::take) else {
-                continue;
-            };
-            table.installation = None;
-            // On a kernel without `nf_tables`, don't report the table for the nodes' own messages.
-            // Most hosts don't need it, and the missing fence is reported already.
-            if table.content.is_some() && (*part != Part::OwnPackets || self.changes.is_some()) {
-                self.reporter
-                    .rejected(*part, describe(*part).2, reply.err());
+    /// Installs the table of a part. `None` removes it, even one that an earlier guard has left.
+    pub(crate) fn set(&mut self, part: Part, content: Option<Batch>) {
+        let family = describe(part).map_or(Family::Inet, |(_, family, ..)| family);
+        let table = content.unwrap_or_else(|| Batch::removal(family, &self.name(part)));
+        self.keeper.set(Group::Main(part), vec![table]);
+    }
+
+    /// Keeps the forwarder's table out of the kernel if no service has `forward = "kernel"`. Such a
+    /// table is left from a killed process or from a saved ruleset, and would divert the clients of
+    /// a proxied service.
+    pub(crate) fn set_forwarding(&mut self, has_forwarder: bool) {
+        if has_forwarder {
+            self.keeper.set(Group::Main(Part::Forwarding), Vec::new());
+        } else {
+            self.set(Part::Forwarding, None);
+        }
+    }
+
+    /// Reports what the kernel has refused, and returns a refusal of the ring's rules.
+    pub(super) fn report_results(&mut self, reporter: &Reporter) -> Option<io::Error> {
+        let mut ring_error = None;
+        for (part, error) in self.keeper.take_results() {
+            match describe(part) {
+                // Most hosts don't need this table, and the missing fence shows already that the
+                // kernel has no `nf_tables`.
+                Some((Part::OwnPackets, ..)) if self.keeper.changes.is_none() => {}
+                Some((.., purpose)) => reporter.rejected(part, purpose, error),
+                None => ring_error = error,
             }
         }
-        let Some(changes) = self.changes.as_ref().filter(|_| rules_changed) else {
-            return;
-        };
-        let parts: Vec<Part> = self.by_part.keys().copied().collect();
-        let names: Vec<TableName> = parts.iter().map(|part| self.name(*part)).collect();
-        let families = read_changes(changes, &names, &[self.requests.port()]);
-        for part in parts
-            .into_iter()
-            .filter(|part| families.contains(&describe(*part).0))
-        {
-            self.install(part, self.by_part[&part].content.clone());
+        ring_error
+    }
+
+    /// Removes the tables except those of the ring, which may still hide an address.
+    pub(crate) async fn remove(&mut self) {
+        for (part, ..) in PARTS {
+            self.set(part, None);
         }
-    }
-
-    pub(crate) async fn remove(&self) {
-        for (part, _) in self
-            .by_part
-            .iter()
-            .filter(|(_, table)| table.content.is_some())
-        {
-            let _ = self.requests.send(self.removal(*part)).wait().await;
-        }
-    }
-
-    fn removal(&self, part: Part) -> Vec<u8> {
-        Batch::removal(describe(part).0, &self.name(part)).encode()
-    }
-
-    fn install(&mut self, part: Part, content: Option<Batch>) {
-        let request = content
-            .as_ref()
-            .map_or_else(|| self.removal(part), Batch::encode);
-        self.by_part.insert(
-            part,
-            Table {
-                content,
-                installation: Some(self.requests.send(request)),
-            },
-        );
+        let _ = self.keeper.flush().wait().await;
     }
 }

@@ -23,7 +23,6 @@ use crate::guard::connections::{self, Connections};
 use crate::guard::firewall::Firewall;
 use crate::guard::firewall::fence::Table;
 use crate::guard::firewall::spreading::Spreading;
-use crate::guard::firewall::tables::Tables;
 use crate::guard::interfaces::Interfaces;
 use crate::guard::kernel::InterfaceEvent;
 use crate::guard::network::direct_requests::DirectRequests;
@@ -49,7 +48,6 @@ struct GuardProcess {
     interfaces: Interfaces,
     leases: Leases,
     firewall: Firewall,
-    tables: Tables,
     spreading: Spreading,
     tunnel: Tunnel,
     foreign: ForeignAddresses,
@@ -87,16 +85,15 @@ impl GuardProcess {
                 .await;
             if self
                 .tunnel
-                .maintain(&self.interfaces, &mut self.tables)
+                .maintain(&self.interfaces, &mut self.firewall.tables)
                 .await
             {
                 self.follow_interfaces(None).await;
             }
             if self.spreading.is_outdated {
                 self.spreading
-                    .install(&self.guard, &self.interfaces, &mut self.tables);
+                    .install(&self.guard, &self.interfaces, &mut self.firewall.tables);
             }
-            self.tables.maintain(rules_changed);
             self.firewall
                 .maintain(rules_changed, &mut self.guard, &self.interfaces)
                 .await;
@@ -172,7 +169,7 @@ impl GuardProcess {
                     self.tunnel.set_peers(
                         address,
                         peers.iter().map(SocketAddr::ip),
-                        &mut self.tables,
+                        &mut self.firewall.tables,
                     );
                     if let Err(error) = self.peers.set(address, peers) {
                         self.reporter
@@ -181,7 +178,9 @@ impl GuardProcess {
                 }
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
                 Order::SetNodes(macs) => self.guard.handle(GuardEvent::Nodes(macs), now()),
-                Order::SetForwarding(has_forwarder) => self.firewall.set_forwarding(has_forwarder),
+                Order::SetForwarding(has_forwarder) => {
+                    self.firewall.tables.set_forwarding(has_forwarder);
+                }
                 Order::SetShares(id, shares) => self.spreading.set_shares(id, shares),
                 Order::TryNeighbour(id, address) => {
                     if let Some(vip) = self.interfaces.vips.iter().find(|vip| vip.config.id == id) {
@@ -303,14 +302,13 @@ impl GuardProcess {
             GuardAction::Ask(at, machines) => network::ask(machines, &interfaces.all[at]),
             GuardAction::CheckSpreading(peers) => {
                 self.spreading
-                    .check(&peers, guard, interfaces, &mut self.tables);
+                    .check(&peers, guard, interfaces, &mut firewall.tables);
             }
             GuardAction::Resign(resignations) => self.peers.resign(resignations),
             GuardAction::Pause(time) => tokio::time::sleep(time).await,
             GuardAction::Exit => {
-                firewall.ring_rules.finish().await;
                 self.tunnel.remove(&interfaces.kernel).await;
-                self.tables.remove().await;
+                firewall.tables.remove().await;
                 self.routing.finish(interfaces.kernel.clone()).await;
                 self.has_ended = true;
             }

@@ -3,21 +3,20 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use tokio::io::unix::AsyncFd;
 
 use super::{
     Connections, DirectRequests, Firewall, ForeignAddresses, GuardProcess, Interfaces, Leases,
-    Peers, Reporter, Routing, Spreading, Tables, Tunnel, WaitingClients,
+    Peers, Reporter, Routing, Spreading, Tunnel, WaitingClients,
 };
 use crate::clock::now;
+use crate::guard::firewall::tables::Tables;
 use crate::guard::firewall::{own_packets, shared_ports};
 use crate::guard::kernel::Kernel;
 use crate::guard::protocol::{GuardConfig, Order};
 use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
-use crate::netlink::adopt_socket;
 use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
@@ -45,7 +44,7 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     }
     drop(scope);
     let (kernel, changes) = Kernel::open()?;
-    let mut tables = Tables::open(config.instance, reporter.clone());
+    let mut tables = Tables::open(config.instance, spare_owner);
     let ports = &config.shared_ports;
     tables.set(
         Part::SharedPorts,
@@ -55,17 +54,7 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         Part::OwnPackets,
         Some(own_packets::table(&tables.name(Part::OwnPackets))),
     );
-    let spare_owner = spare_owner
-        .and_then(|socket| adopt_socket(socket).ok())
-        .map(Arc::new);
-    let tunnel = Tunnel::open(
-        &config,
-        &kernel,
-        &mut tables,
-        spare_owner.clone(),
-        reporter.clone(),
-    )
-    .await;
+    let tunnel = Tunnel::open(&config, &kernel, &mut tables, reporter.clone()).await;
     let interfaces = Interfaces::open(&config, kernel, reporter.clone()).await;
     let Ok(interfaces) = interfaces.inspect_err(|error| reporter.refuse(error)) else {
         return Ok(());
@@ -74,10 +63,9 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
     let mut process = GuardProcess {
         orders,
         interfaces,
-        firewall: Firewall::open(&config, spare_owner, reporter.clone()),
         leases: Leases::new(&config, reporter.clone()),
         spreading: Spreading::new(&config, &mut tables),
-        tables,
+        firewall: Firewall::open(&config, tables, reporter.clone()),
         tunnel,
         foreign: ForeignAddresses::new(reporter.clone(), config.vips.len()),
         routing: Routing::new(config.instance, reporter.clone()),
@@ -90,12 +78,10 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         has_ended: false,
     };
     process.carry_out_actions().await;
-    process.firewall.ring_rules.start_trial();
+    let keeper = &process.firewall.tables.keeper;
+    process.firewall.ring_rules.start_trial(keeper);
     if !inherits_holds && !process.has_ended {
-        process
-            .reporter
-            .wait_for(process.firewall.ring_rules.finish())
-            .await;
+        let _ = process.reporter.wait_for(keeper.flush().wait()).await;
     }
     process.run(changes).await
 }

@@ -130,7 +130,7 @@ impl Spreading {
         let name = tables.name(Part::Spreading);
         if !checks.is_empty() {
             let requests = table::dump_reached(&name);
-            let dump = tables.requests.run(move |socket| {
+            let dump = tables.keeper.requests.run(move |socket| {
                 let replies = requests
                     .iter()
                     .flat_map(|dump| request(socket, dump).and_then(Reply::accepted));
@@ -148,8 +148,6 @@ impl Spreading {
                 results.collect()
             }));
         }
-        tables
-            .requests
-            .send(table::renewal(&name, &self.installed, self.rule_lifetime).encode());
+        tables.keeper.renew(Part::Spreading);
     }
 }

@@ -57,7 +57,7 @@ pub(super) struct Link {
 }
 
 /// Builds the batch that replaces the spreading table. Its rules apply for `lifetime` unless a
-/// [`renewal`] follows.
+/// renewal follows.
 pub(super) fn table(
     name: &TableName,
     vips: &[SpreadVip],
@@ -101,13 +101,6 @@ pub(super) fn table(
             }
         }
     }
-    batch
-}
-
-/// Builds the batch that renews the VIPs in the spreading table, so that its rules stay in force.
-pub(super) fn renewal(name: &TableName, vips: &[SpreadVip], lifetime: Duration) -> Batch {
-    let mut batch = Batch::new(FAMILY, name);
-    add_vips(&mut batch, vips, lifetime);
     batch
 }
 

@@ -1,0 +1,219 @@
+//! Keeps nftables tables in the kernel, although other programs change or remove them.
+//!
+//! The guard and the forwarder each have a keeper. Only the fence has code of its own, because its
+//! content depends on the time at which it is written.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+
+use rustix::net::netlink::NETFILTER;
+
+use super::nf_tables::{Batch, TableName, encode_together, read_changes, watch_changes};
+use super::requests::{PendingReply, Requests};
+use super::{Reply, adopt_socket, request};
+use chinthe_core::guard::Part;
+
+/// The tables of a part, or their [spare tables](TableName::spare).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Group {
+    Main(Part),
+    Spare(Part),
+}
+
+/// What the kernel should have for a group.
+#[derive(Default)]
+struct Desired {
+    /// For each table the batch that writes all of it, or removes it.
+    tables: Arc<[Batch]>,
+    /// The reply to the latest write, until it is read.
+    reply: Option<PendingReply>,
+    /// Why the kernel has refused the latest write whose reply was read.
+    refusal: Option<io::ErrorKind>,
+}
+
+/// Writes tables in the order of the calls. Only [`wait`](Self::wait) waits for the kernel.
+pub(crate) struct Keeper {
+    pub(crate) requests: Requests,
+    /// The kernel's events of changed rules. `None` if it has no `nf_tables`.
+    pub(crate) changes: Option<OwnedFd>,
+    spare_owner: Option<Arc<OwnedFd>>,
+    groups: BTreeMap<Group, Desired>,
+}
+
+impl Keeper {
+    /// Opens the connection to the kernel. Nothing is changed yet.
+    pub(crate) fn open() -> Self {
+        Self {
+            requests: Requests::start("tables", Some(NETFILTER)),
+            changes: watch_changes().ok(),
+            spare_owner: None,
+            groups: BTreeMap::new(),
+        }
+    }
+
+    /// Sets the daemon's socket that owns the spare tables. Without one there are none.
+    pub(crate) fn use_spare_owner(&mut self, socket: Option<OwnedFd>) {
+        self.spare_owner = socket
+            .and_then(|socket| adopt_socket(socket).ok())
+            .map(Arc::new);
+    }
+
+    /// Makes the kernel have these tables, in one transaction. A table whose rules stay the same
+    /// only gets new elements.
+    pub(crate) fn set(&mut self, group: Group, tables: Vec<Batch>) {
+        let desired = self.groups.entry(group).or_default();
+        let before = std::mem::replace(&mut desired.tables, tables.into());
+        if desired.refusal.is_some() {
+            self.write(group, &[]);
+        } else if before != desired.tables {
+            self.write(group, &before);
+        }
+    }
+
+    /// Sets the tables of a part with this name, and spare tables with the same content.
+    pub(crate) fn set_with_spare(
+        &mut self,
+        part: Part,
+        name: &TableName,
+        build: impl Fn(&TableName) -> Vec<Batch>,
+    ) {
+        self.set(Group::Main(part), build(name));
+        if self.spare_owner.is_some() {
+            self.set(Group::Spare(part), build(&name.spare()));
+        }
+    }
+
+    /// Writes the elements of a part's tables again, so that they don't expire.
+    pub(crate) fn renew(&mut self, part: Part) {
+        for group in [Group::Main(part), Group::Spare(part)] {
+            if let Some(desired) = self.groups.get(&group)
+                && desired.refusal.is_none()
+            {
+                self.write(group, &Arc::clone(&desired.tables));
+            }
+        }
+    }
+
+    /// Reads the kernel's events. Returns the groups that another program has changed.
+    pub(crate) fn take_foreign_changes(&self) -> Vec<Group> {
+        let Some(events) = &self.changes else {
+            return Vec::new();
+        };
+        // Only their owner can change spare tables.
+        let main = self
+            .groups
+            .iter()
+            .filter(|(group, _)| matches!(group, Group::Main(_)));
+        let tables = main.flat_map(|(group, desired)| {
+            desired
+                .tables
+                .iter()
+                .map(|batch| (*group, batch.family, &batch.table))
+        });
+        Vec::from_iter(read_changes(
+            events,
+            &tables.collect::<Vec<_>>(),
+            self.requests.port(),
+        ))
+    }
+
+    /// Writes a group's tables completely.
+    pub(crate) fn restore(&mut self, group: Group) {
+        self.write(group, &[]);
+    }
+
+    /// Why the kernel has refused a group, by the results that were taken.
+    pub(crate) fn refusal(&self, group: Group) -> Option<io::ErrorKind> {
+        self.groups.get(&group)?.refusal
+    }
+
+    /// Each refusal since the last call, and `None` for a part that the kernel accepts again. Spare
+    /// tables are left out: old kernels refuse them, and all works without them.
+    pub(crate) fn take_results(&mut self) -> Vec<(Part, Option<io::Error>)> {
+        let mut results = Vec::new();
+        for (group, desired) in &mut self.groups {
+            let Some(result) = desired.reply.as_mut().and_then(PendingReply::take) else {
+                continue;
+            };
+            let is_news = result.is_err() || desired.refusal.is_some();
+            desired.reply = None;
+            desired.refusal = result.as_ref().err().map(io::Error::kind);
+            if let Group::Main(part) = *group
+                && is_news
+            {
+                results.push((part, result.err()));
+            }
+        }
+        results
+    }
+
+    /// Waits until the main tables of a part are in force.
+    pub(crate) async fn wait(&mut self, part: Part) -> io::Result<()> {
+        let desired = self.groups.entry(Group::Main(part)).or_default();
+        let Some(reply) = desired.reply.take() else {
+            return Ok(());
+        };
+        let result = reply.wait().await;
+        desired.refusal = result.as_ref().err().map(io::Error::kind);
+        result.map(drop)
+    }
+
+    /// A reply that arrives when the kernel has carried out all requests so far.
+    pub(crate) fn flush(&self) -> PendingReply<()> {
+        self.requests.run(|_| Ok(()))
+    }
+
+    /// Sends what turns the `installed` tables into the desired ones. `installed` is empty if the
+    /// kernel's state is unknown.
+    fn write(&mut self, group: Group, installed: &[Batch]) {
+        let desired = self.groups.entry(group).or_default();
+        let owner = self
+            .spare_owner
+            .clone()
+            .filter(|_| matches!(group, Group::Spare(_)));
+        let mut changes = Vec::new();
+        let mut leftovers = Vec::new();
+        for (position, table) in desired.tables.iter().enumerate() {
+            match installed.get(position) {
+                Some(old) if old.has_rules_of(table) => changes.extend(table.renewal()),
+                None if table.is_removal() => leftovers.push(table.encode()),
+                _ => changes.push(table.clone()),
+            }
+        }
+        if !changes.is_empty() {
+            let tables = Arc::clone(&desired.tables);
+            let owner = owner.clone();
+            let job =
+                move |own: &OwnedFd| apply(owner.as_deref().unwrap_or(own), &changes, &tables);
+            desired.reply = Some(self.requests.run(job));
+        }
+        // These removals fail if the kernel lacks the table's family, so each is a request of its own.
+        for removal in leftovers {
+            let owner = owner.clone();
+            self.requests
+                .run(move |own| request(owner.as_deref().unwrap_or(own), &removal));
+        }
+    }
+}
+
+/// Makes the `changes`. If the kernel refuses them, as it does for a table that is missing or that
+/// another version has left, replaces the whole `tables`.
+fn apply(socket: &OwnedFd, changes: &[Batch], tables: &[Batch]) -> io::Result<Reply> {
+    let send = |bytes: Vec<u8>| request(socket, &bytes)?.accepted();
+    let mut written = changes;
+    if send(encode_together(changes)).is_err() {
+        written = tables;
+        for table in tables {
+            let result = send(table.clone().after_removal().encode());
+            if !table.is_removal() {
+                result?;
+            }
+        }
+    }
+    for rules in written.iter().flat_map(|batch| &batch.optional) {
+        let _ = send(rules.encode());
+    }
+    Ok(Reply::default())
+}
