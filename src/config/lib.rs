@@ -72,7 +72,7 @@ pub use secret::{
 pub use secret::{read_secret_from, read_secrets};
 pub use services::{ConnectionLog, Forward, Service, Timeouts, Transport};
 pub use shared_ports::{MAX_SHARED_PORTS, SharedPort};
-pub use spreading::{MAX_SPREAD_PORTS, SpreadPorts, TUNNEL};
+pub use spreading::{MAX_SPREAD_PORTS, ServedPorts, TUNNEL};
 pub use steps::{Expect, Expected, Step};
 pub use values::{
     duration_text, is_interface, is_name, parse_duration, parse_endpoint, parse_listen,

@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use crate::setup::instance::Instance;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::{
-    ADDRESS_OWNER, Active, Announce, Config, Identity, MAX_ROUTES, Route, Secret, SharedPort,
-    SpreadPorts, VipAddress,
+    ADDRESS_OWNER, Active, Announce, Config, Identity, MAX_ROUTES, Route, Secret, ServedPorts,
+    SharedPort, VipAddress,
 };
 use chinthe_core::guard::{GuardVip, Inherited, Part, Report, VipOrder, VipReport};
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
@@ -45,7 +45,8 @@ pub(super) struct GuardSupervisor {
     /// The routes that the next guard has to remove.
     former_routes: BTreeSet<Route>,
     shared_ports: Vec<SharedPort>,
-    spread_ports: Vec<SpreadPorts>,
+    served_ports: Vec<ServedPorts>,
+    spread_ports: Vec<ServedPorts>,
     /// The parts of the guard's setup that the kernel has refused, each with the error.
     rejected: BTreeMap<Part, String>,
     /// The addresses that a reload has removed or moved to another interface. The next guard
@@ -114,6 +115,7 @@ impl GuardSupervisor {
             routes: routes(config),
             former_routes: BTreeSet::new(),
             shared_ports: shared_ports(config),
+            served_ports: config.served_ports(),
             spread_ports: config.spread_ports(),
             rejected: BTreeMap::new(),
             former_addresses: BTreeSet::new(),
@@ -159,6 +161,7 @@ impl GuardSupervisor {
                 .collect(),
             former_addresses: self.former_addresses.iter().copied().collect(),
             shared_ports: self.shared_ports.clone(),
+            served_ports: self.served_ports.clone(),
             spread_ports: self.spread_ports.clone(),
             address: self.node.address,
             instance: self.instance.number(),
@@ -409,6 +412,8 @@ impl GuardSupervisor {
             std::mem::replace(&mut self.shared_ports, shared_ports(config)) == self.shared_ports;
         is_same &=
             std::mem::replace(&mut self.spread_ports, config.spread_ports()) == self.spread_ports;
+        self.served_ports = config.served_ports();
+        self.order(&Order::SetServedPorts(self.served_ports.clone()));
         self.foreign_addresses
             .retain(|id, _| self.vips.iter().any(|vip| vip.id == *id && is_kept(vip)));
         self.supervisor

@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use crate::launcher::scope::{Named, Scope};
-use chinthe_config::{Route, SharedPort, SpreadPorts, TUNNEL};
+use chinthe_config::{Route, ServedPorts, SharedPort, TUNNEL};
 use chinthe_core::guard::{GuardVip, Shares, VipOrder};
 use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Mac, VipId};
@@ -31,7 +31,9 @@ pub struct GuardConfig {
     /// The ports of services with `share_port`, which need firewall rules.
     pub shared_ports: Vec<SharedPort>,
     /// The ports whose clients are spread over the nodes.
-    pub spread_ports: Vec<SpreadPorts>,
+    pub spread_ports: Vec<ServedPorts>,
+    /// The ports at which this node accepts clients of a hidden VIP.
+    pub served_ports: Vec<ServedPorts>,
     /// The node's own address: the source of ARP probes and resignations.
     pub address: IpAddr,
     /// The number of the daemon in its network namespace.
@@ -76,6 +78,7 @@ impl GuardConfig {
 
 /// A message from the daemon to the guard.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "orders are encoded one by one")]
 pub enum Order {
     /// The first order. The guard answers `Started` or `Refused`.
     Start(GuardConfig),
@@ -86,6 +89,8 @@ pub enum Order {
     /// The MAC addresses of the cluster's nodes, so that the guard can distinguish them from other
     /// machines on the networks.
     SetNodes(BTreeSet<Mac>),
+    /// Replace [`GuardConfig::served_ports`], after a reload.
+    SetServedPorts(Vec<ServedPorts>),
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such
     /// services.
     SetForwarding(bool),
@@ -165,8 +170,9 @@ mod tests {
                 };
                 config::MAX_SHARED_PORTS
             ],
+            served_ports: Vec::new(),
             spread_ports: vec![
-                SpreadPorts {
+                ServedPorts {
                     transport: config::Transport::Udp,
                     first: (address, u16::MAX).into(),
                     last: u16::MAX

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::Reply;
 use super::channel::{Channel, Received};
 use super::files::from_memory_file;
-use chinthe_config::{Config, Endpoint, Forward, Route, SharedPort, SpreadPorts};
+use chinthe_config::{Config, Endpoint, Forward, Route, ServedPorts, SharedPort};
 
 /// One thing that a configuration names, and that guard or forwarder may therefore put into the
 /// kernel. Don't remove or rename variants: during an upgrade the launcher that sends them is an
@@ -28,7 +28,7 @@ pub(crate) enum Named {
     Subnet(IpAddr, u8),
     Route(Route),
     SharedPort(SharedPort),
-    SpreadPorts(SpreadPorts),
+    SpreadPorts(ServedPorts),
     /// A `listen` address of a service with `forward = "kernel"`.
     Forwarded(SocketAddr),
     /// A `listen` address of a forwarded service, and the address of one of its backends.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
 use super::uapi::*;
 use super::{Attributes, Version, octets};
+use chinthe_config::ServedPorts;
 
 /// The packet header from which an offset counts. The values are the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,6 +111,9 @@ const RTN_LOCAL: u32 = 2;
 const NFT_SOCKET_TRANSPARENT: u32 = 0;
 const NFT_SOCKET_MARK: u32 = 1;
 const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+/// Where the headers of TCP and UDP have their ports.
+pub(crate) const SOURCE_PORT: u32 = 0;
+pub(super) const DESTINATION_PORT: u32 = 2;
 /// Where the UDP header has its checksum.
 const UDP_CHECKSUM: u32 = 6;
 /// Where the TCP header has its flags.
@@ -125,6 +129,7 @@ const NFT_NG_INCREMENTAL: u32 = 0;
 const NFT_NAT_SNAT: u32 = 0;
 const NFT_NAT_DNAT: u32 = 1;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const NFT_REJECT_ICMP_UNREACH: u32 = 0;
 const NFT_REJECT_TCP_RST: u32 = 1;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_DYNSET_OP_UPDATE: u32 = 1;
@@ -155,7 +160,13 @@ impl Rule {
     }
 
     pub(crate) fn destination_port_is(self, port: u16) -> Self {
-        self.bytes_are(Header::Transport, 2, &port.to_be_bytes())
+        self.bytes_are(Header::Transport, DESTINATION_PORT, &port.to_be_bytes())
+    }
+
+    /// Continues if the port at `offset` is one of `ports`.
+    pub(crate) fn port_is_within(self, offset: u32, ports: &ServedPorts) -> Self {
+        self.load(Header::Transport, offset, 2, 0)
+            .within(&ports.first.port().to_be_bytes(), &ports.last.to_be_bytes())
     }
 
     /// Copies a property of the packet into the register with this number.
@@ -683,6 +694,13 @@ impl Rule {
             "reject",
             &Attributes::of(&[(NFTA_REJECT_TYPE, NFT_REJECT_TCP_RST)]),
         )
+    }
+
+    /// Drops a packet, and replies with "port unreachable" (RFC 792, RFC 4443 section 3.1).
+    pub(crate) fn reject_by_icmp(self, version: Version) -> Self {
+        let code = if version.is_ipv4() { 3 } else { 4 };
+        let reject = Attributes::of(&[(NFTA_REJECT_TYPE, NFT_REJECT_ICMP_UNREACH)]);
+        self.expression("reject", &reject.bytes(NFTA_REJECT_ICMP_CODE, &[code]))
     }
 
     pub(crate) fn jump(self, chain: &str) -> Self {

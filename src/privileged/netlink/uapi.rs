@@ -102,6 +102,7 @@ pub(crate) const NFTA_RANGE_FROM_DATA: u16 = 3;
 pub(crate) const NFTA_RANGE_TO_DATA: u16 = 4;
 
 pub(crate) const NFTA_REJECT_TYPE: u16 = 1;
+pub(crate) const NFTA_REJECT_ICMP_CODE: u16 = 2;
 
 pub(crate) const NFTA_RULE_CHAIN: u16 = 2;
 pub(crate) const NFTA_RULE_EXPRESSIONS: u16 = 4;

@@ -3,8 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::nf_tables::{TYPE_IPV4, TYPE_IPV6, TYPE_PORT, element};
-use super::rule::{Ct, Header, Meta, Rule};
+use super::rule::{Ct, DESTINATION_PORT, Header, Meta, Rule};
 use super::{Attributes, octets};
+use chinthe_config::ServedPorts;
 
 /// Where the IPv4 header has its checksum.
 const IPV4_CHECKSUM: u32 = 10;
@@ -124,6 +125,15 @@ impl Version {
     /// Loads the destination address.
     pub(crate) fn destination(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.destination_offset, self.address.1, 0)
+    }
+
+    /// Continues if the packet is for one of these ports, at their address if they have one.
+    pub(crate) fn only_to_ports(self, rule: Rule, ports: &ServedPorts) -> Rule {
+        let rule = rule.port_is_within(DESTINATION_PORT, ports);
+        match ports.first.ip() {
+            any if any.is_unspecified() => rule,
+            address => rule.bytes_are(Header::Network, self.destination_offset, &octets(address)),
+        }
     }
 
     /// Loads the source address and port into the registers from number `register` on.

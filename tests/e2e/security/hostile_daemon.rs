@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-use chinthe_config::{Route, SharedPort, SpreadPorts, Transport};
+use chinthe_config::{Route, ServedPorts, SharedPort, Transport};
 use chinthe_core::guard::{
     GuardVip, Inherited, ProbeTarget, Report, Ring, Shares, VipOrder, VipReport,
 };
@@ -286,6 +286,7 @@ fn named_guard_config(own: IpAddr) -> GuardConfig {
         former_routes: Vec::new(),
         former_addresses: Vec::new(),
         shared_ports: Vec::new(),
+        served_ports: Vec::new(),
         spread_ports: Vec::new(),
         address: own,
         instance: 1,
@@ -439,7 +440,7 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
             ..named.clone()
         },
         GuardConfig {
-            spread_ports: vec![SpreadPorts {
+            spread_ports: vec![ServedPorts {
                 transport,
                 first: ssh,
                 last: SSH,

@@ -28,6 +28,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
+use chinthe_config::ServedPorts;
 use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report};
 use chinthe_wire::beacon;
 
@@ -44,6 +45,7 @@ pub(crate) struct Firewall {
     pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
     pub(crate) tables: Tables,
+    pub(crate) served_ports: Vec<ServedPorts>,
 }
 
 impl Firewall {
@@ -53,6 +55,7 @@ impl Firewall {
         Self {
             reporter,
             fence: Fence::open(config.timing, table.clone(), now()),
+            served_ports: config.served_ports.clone(),
             last_fence_report: None,
             ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),
             table,
@@ -184,10 +187,13 @@ impl Firewall {
     }
 
     fn ring_tables(&self, vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
-        RingTables {
-            is_reduced: self.ring_rules.is_reduced,
-            ..ring_tables(vips, interfaces)
+        let mut tables = ring_tables(vips, interfaces);
+        tables.is_reduced = self.ring_rules.is_reduced;
+        // Many ports are many rules, which would only delay a takeover.
+        if tables.addresses.iter().any(|address| address.is_closed) {
+            tables.served_ports.clone_from(&self.served_ports);
         }
+        tables
     }
 
     /// Waits until the kernel reports a change of its firewall rules; forever if it has no
@@ -292,14 +298,15 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
                 .open
                 .as_ref()
                 .is_some_and(|open| open.link.is_bridge);
-            let is_closed = vip.is_hidden && !vip.config.is_all_active;
+            // A router spreads the clients of all ports.
+            let is_closed = vip.is_hidden && !(vip.config.is_all_active && vip.config.is_routed);
             tables
                 .addresses
                 .extend(addresses.map(|address| RingAddress {
                     vip: *address,
                     ring: vip.ring(),
                     is_hidden: vip.needs_hiding(),
-                    open_ports: is_closed.then(|| vip.config.local_ports.clone()),
+                    is_closed,
                     interface: interface.index(),
                     interface_name: interface.name_in_rules(),
                 }));

@@ -86,9 +86,9 @@ use crate::netlink::nf_tables::{
     encode_together, keys, pair,
 };
 use crate::netlink::requests::PendingReply;
-use crate::netlink::rule::{Header, Meta, Rule, interface_name};
+use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT, interface_name};
 use crate::netlink::{Attributes, Version, octets};
-use chinthe_config::TUNNEL;
+use chinthe_config::{ServedPorts, TUNNEL, Transport};
 use chinthe_core::Mac;
 use chinthe_core::guard::{Guard, GuardEvent, Part, Ring};
 use chinthe_wire::{path_check, spread_check};
@@ -159,6 +159,8 @@ pub(crate) struct RingTables {
     /// ARP requests.
     pub(crate) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
     pub(crate) addresses: Vec<RingAddress>,
+    /// The ports of services and `local_ports`, if an address is closed.
+    pub(crate) served_ports: Vec<ServedPorts>,
     /// The MAC addresses of all interfaces of this machine.
     pub(crate) own_macs: BTreeSet<Mac>,
     /// The kernel refuses the rules that pass packets on, so the tables contain only the other
@@ -175,8 +177,8 @@ pub(crate) struct RingAddress {
     pub(crate) ring: Ring,
     /// This node has the address without holding the VIP, so it must not answer ARP or ND for it.
     pub(crate) is_hidden: bool,
-    /// Set if only the proxy and the local programs at these ports may accept new connections.
-    pub(crate) open_ports: Option<BTreeSet<u16>>,
+    /// This node accepts new clients only at [`RingTables::served_ports`].
+    pub(crate) is_closed: bool,
     /// The index of the VIP's interface on this node.
     pub(crate) interface: u32,
     pub(crate) interface_name: [u8; 16],
@@ -204,7 +206,7 @@ impl RingTables {
                     vip,
                     ring,
                     is_hidden: true,
-                    open_ports: None,
+                    is_closed: false,
                     interface: LOOPBACK,
                     interface_name: interface_name("lo"),
                 })
@@ -266,7 +268,7 @@ impl RingTables {
         batch.add_expiring_set("own_macs", (TYPE_MAC, 6), None, macs, lifetime);
         add_silencing(&mut batch, version);
         if !self.is_reduced {
-            add_closed_ports(&mut batch, version);
+            add_closed_ports(&mut batch, version, &self.served_ports);
             add_copying(&mut batch, version, &rings, lifetime);
             add_path_checks(&mut batch, version);
             add_decisions(&mut batch, version);
@@ -764,36 +766,51 @@ fn add_silencing(batch: &mut Batch, version: Version) {
     }
 }
 
-/// Adds the chains that keep a draining node from accepting new connections for programs that may
-/// serve only on the holder. Such clients run on the node itself, or have a stale entry in their
-/// ARP cache.
-fn add_closed_ports(batch: &mut Batch, version: Version) {
-    batch.add_chain(
-        "closed",
-        "a draining node accepts connections only for the proxy and at local_ports",
-    );
-    let rules = [
-        Rule::new().only_to_transparent_socket().accept(),
-        version
-            .destination_and_port(Rule::new().only_tcp(), 0)
-            .in_set("local_ports")
-            .accept(),
-        from_network(Rule::new())
-            .drop()
-            .because("the repeated SYN reaches the new holder"),
+/// Adds the chains that keep new clients of a hidden VIP from the programs that may serve only on
+/// the holder. Such clients run on the node or in its containers, or have a stale entry in their
+/// ARP cache. The chains run before DNAT, so they also cover the published ports of containers.
+fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts]) {
+    batch.add_chain("served", "the ports of services, and local_ports");
+    for ports in served.iter().filter(|ports| version.has(ports.first.ip())) {
+        let transport = Rule::new().protocol_is(ports.transport.number());
+        batch.add_rule(
+            "served",
+            &version.only_to_ports(transport.clone(), ports).accept(),
+        );
+        if ports.transport == Transport::Udp {
+            let from_vip = version.source(transport).in_set("closed");
+            let reply = from_vip.port_is_within(SOURCE_PORT, ports).accept();
+            batch.add_rule("served", &reply.because("a reply to a client on this node"));
+        }
+    }
+    let datagram = version
+        .destination(to(version, "closed").only_udp())
+        .in_set("on_link");
+    let clients = [to(version, "closed").only_first_syn(), datagram];
+    let served = Rule::new().jump("served");
+    let refusals = [
         Rule::new().only_tcp().reject(),
+        Rule::new().reject_by_icmp(version),
     ];
-    batch.add_rules("closed", &rules);
-    batch.add_filter_chain(
-        "accepting",
-        INPUT,
-        AFTER_FIREWALL,
-        "new connections to a draining VIP",
-    );
-    batch.add_rule(
-        "accepting",
-        &to(version, "closed").only_first_syn().jump("closed"),
-    );
+    let stale = [
+        version.destination(Rule::new()).not_in_set("on_link"),
+        place(version, Rule::new()).in_set("places"),
+    ];
+    let stale = stale.map(|rule| rule.drop().because("the next attempt reaches the holder"));
+    let comment = "only the holder serves the other ports";
+    batch.add_chain("closed", comment);
+    batch.add_rules("closed", &[crossing().accept(), served.clone()]);
+    batch.add_rules("closed", &stale);
+    batch.add_chain("own_closed", comment);
+    batch.add_rule("own_closed", &served);
+    for (base, hook, closed) in [
+        ("clients", PREROUTING, "closed"),
+        ("own_clients", OUTPUT, "own_closed"),
+    ] {
+        batch.add_rules(closed, &refusals);
+        batch.add_filter_chain(base, hook, AFTER_CONNTRACK, "new clients of a hidden VIP");
+        batch.add_rules(base, &clients.clone().map(|client| client.jump(closed)));
+    }
 }
 
 /// Adds the chains that send this node's path checks out although it has the VIP's address itself,
@@ -881,23 +898,10 @@ fn add_sets(
     add("passed_on", |address| address.ring.next.is_some());
     add("doubted", |address| address.ring.is_in_doubt);
     add("hidden", |address| address.is_hidden);
-    add("closed", |address| address.open_ports.is_some());
+    add("closed", |address| address.is_closed);
     add("on_link", |address| {
         address.interface_name != interface_name(TUNNEL)
     });
-    let local_ports = addresses.iter().flat_map(|address| {
-        let ports = address.open_ports.iter().flatten();
-        // Each part of a key is padded to four bytes.
-        ports
-            .map(|port| element(&[&octets(address.vip)[..], &port.to_be_bytes(), &[0; 2]].concat()))
-    });
-    batch.add_expiring_set(
-        "local_ports",
-        version.with_port(),
-        None,
-        local_ports,
-        lifetime,
-    );
     let (kind, length) = version.address;
     let place = (kind << 6 | TYPE_INTERFACE_NAME, length + 16);
     batch.add_dynamic_set("admitted", place, None);

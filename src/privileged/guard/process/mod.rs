@@ -178,6 +178,11 @@ impl GuardProcess {
                 }
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
                 Order::SetNodes(macs) => self.guard.handle(GuardEvent::Nodes(macs), now()),
+                Order::SetServedPorts(ports) => {
+                    self.firewall.served_ports = ports;
+                    self.firewall
+                        .renew(&[], self.guard.vips(), &self.interfaces);
+                }
                 Order::SetForwarding(has_forwarder) => {
                     self.firewall.tables.set_forwarding(has_forwarder);
                 }

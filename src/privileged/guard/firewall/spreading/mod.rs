@@ -13,7 +13,7 @@ use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::keys;
 use crate::netlink::{Reply, octets, request};
-use chinthe_config::SpreadPorts;
+use chinthe_config::ServedPorts;
 use chinthe_core::guard::{Guard, GuardEvent, Part, Shares};
 use chinthe_core::{Mac, VipId};
 
@@ -24,7 +24,7 @@ const DATAGRAMS: usize = 4;
 /// Installs the rules that spread each VIP's clients over the nodes, and carries the spread check
 /// out. No method waits for the kernel.
 pub(crate) struct Spreading {
-    ports: Vec<SpreadPorts>,
+    ports: Vec<ServedPorts>,
     rule_lifetime: Duration,
     shares: BTreeMap<VipId, Shares>,
     /// A VIP has `active = "all"`, and the daemon has sent no shares yet. Until it does, the rules

@@ -21,7 +21,7 @@ use crate::netlink::nf_tables::{
 use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{Version, octets};
-use chinthe_config::{SpreadPorts, Transport};
+use chinthe_config::{ServedPorts, Transport};
 use chinthe_core::Mac;
 use chinthe_core::guard::Shares;
 use chinthe_core::timing::LEASE_RENEWAL;
@@ -61,7 +61,7 @@ pub(super) struct Link {
 pub(super) fn table(
     name: &TableName,
     vips: &[SpreadVip],
-    ports: &[SpreadPorts],
+    ports: &[ServedPorts],
     lifetime: Duration,
 ) -> Batch {
     let mut batch = Batch::replacement(
@@ -136,7 +136,7 @@ fn add_spreading(
     version: Version,
     link: &Link,
     vips: &[&SpreadVip],
-    ports: &[SpreadPorts],
+    ports: &[ServedPorts],
 ) {
     // Group the VIPs that have the same shares, so that they need only one rule. Usually that is
     // all of them.
@@ -195,16 +195,8 @@ fn add_spreading(
 
     batch.add_chain(&by_port, "only the ports of services are spread");
     for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
-        let mut rule = version.netdev_packet();
-        if !ports.first.ip().is_unspecified() {
-            rule = rule.bytes_are(
-                Header::Network,
-                version.destination_offset,
-                &octets(ports.first.ip()),
-            );
-        }
-        let rule = of_transport(rule, version, ports.transport).load(Header::Transport, 2, 2, 0);
-        let rule = rule.within(&ports.first.port().to_be_bytes(), &ports.last.to_be_bytes());
+        let rule = of_transport(version.netdev_packet(), version, ports.transport);
+        let rule = version.only_to_ports(rule, ports);
         batch.add_rule(&by_port, &rule.jump(&by_hash));
     }
 
