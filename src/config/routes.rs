@@ -30,6 +30,20 @@ pub struct Route {
     pub source: IpAddr,
 }
 
+impl Route {
+    /// The route to the subnet of a VIP's address that has this prefix length.
+    pub fn to_subnet(&(source, prefix): &(IpAddr, u8)) -> Self {
+        let to = ipnet::IpNet::new(source, prefix).map_or(source, |subnet| subnet.network());
+        Self {
+            to,
+            prefix,
+            via: None,
+            metric: None,
+            source,
+        }
+    }
+}
+
 /// Shows the route as `ip route` does.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -403,6 +403,10 @@ impl GuardSupervisor {
     pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
         let locations = self.places();
         let before = std::mem::replace(&mut self.vips, guard_vips(config, interfaces, &self.node));
+        let subnets = before.iter().flat_map(|vip| &vip.subnets);
+        let former =
+            subnets.filter(|subnet| !self.vips.iter().any(|vip| vip.subnets.contains(subnet)));
+        self.former_routes.extend(former.map(Route::to_subnet));
         let is_kept = |vip: &GuardVip| before.contains(vip);
         let mut is_same = before.len() == self.vips.len() && self.vips.iter().all(is_kept);
         let routes = std::mem::replace(&mut self.routes, routes(config));

@@ -12,6 +12,7 @@ use crate::guard::kernel::{ANY_ROUTE, Batch, LOOPBACK, Refusals, Routes};
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter};
 use crate::netlink::requests::task_result;
+use chinthe_config::Route;
 use chinthe_core::Mac;
 use chinthe_core::guard::{Guard, GuardEvent, Part, Report};
 
@@ -132,18 +133,14 @@ impl Leases {
                     }
                 }
             }
-            for (address, prefix) in vip
+            let subnets = vip
                 .config
                 .subnets
                 .iter()
-                .filter(|(address, _)| addresses.contains(address))
-            {
-                if !interface.reaches_subnet_of(*address) {
-                    batch.connect(interface.index(), *address, *prefix);
-                }
-            }
+                .filter(|(address, _)| !interface.reaches_subnet_of(*address));
+            let subnets: Vec<Route> = subnets.map(Route::to_subnet).collect();
             self.routes
-                .add(vip, &addresses, interface.index(), &mut batch);
+                .add(vip, &addresses, &subnets, interface.index(), &mut batch);
             let has_grown = addresses.len() > lease.addresses.len();
             lease.addresses = addresses;
             lease.route_to(
@@ -163,7 +160,7 @@ impl Leases {
         let mut batch = Batch::default();
         for vip in vips {
             self.routes
-                .remove(guard.vips()[*vip].config.id, false, &mut batch);
+                .remove(&guard.vips()[*vip].config, false, &mut batch);
         }
         let vips = vips
             .iter()
@@ -174,7 +171,7 @@ impl Leases {
             vip.addresses
                 .iter()
                 .for_each(|address| batch.remove(interface, *address));
-            for (address, prefix) in vip.subnets.iter().filter(|(address, _)| address.is_ipv6()) {
+            for (address, prefix) in &vip.subnets {
                 batch.disconnect(interface, *address, *prefix);
             }
         }
@@ -192,7 +189,7 @@ impl Leases {
             .iter()
             .map(|vip| (&guard.vips()[*vip], interfaces.of(*vip).index()))
         {
-            self.routes.remove(vip.config.id, true, &mut batch);
+            self.routes.remove(&vip.config, true, &mut batch);
             for address in vip.config.addresses.iter().copied() {
                 if !vip.config.is_routed {
                     batch.remove(LOOPBACK, address);
@@ -232,9 +229,9 @@ impl Leases {
         self.routes.remove_former(&mut batch);
         for vip in vips {
             let guarded = &guard.vips()[*vip];
-            self.routes.remove(guarded.config.id, false, &mut batch);
+            self.routes.remove(&guarded.config, false, &mut batch);
             if !guarded.is_hidden {
-                self.routes.remove(guarded.config.id, true, &mut batch);
+                self.routes.remove(&guarded.config, true, &mut batch);
                 for address in guarded
                     .config
                     .addresses

@@ -177,10 +177,15 @@ impl Batch {
         }
     }
 
-    /// Removes the route to the subnet of an IPv6 VIP.
+    /// Removes the route to the subnet of a VIP. The kernel would keep it while the VIP is hidden.
     pub(crate) fn disconnect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
-        let message = DelRoute(route_message(interface, address, prefix));
-        self.push(address, message, 0, &[ESRCH, ENODEV]);
+        let mut message = route_message(interface, address, prefix);
+        if address.is_ipv4() {
+            message
+                .attributes
+                .push(RouteAttribute::PrefSource(address.into()));
+        }
+        self.push(address, DelRoute(message), 0, &[ESRCH, ENODEV]);
     }
 
     /// Adds or renews a route from `vip.routes`. It never replaces a route of the host. An IPv4

@@ -4,9 +4,9 @@
 //! its source, so the kernel removes it with the address. An IPv6 route has a lifetime, which the
 //! guard renews with the lease.
 //!
-//! A hidden VIP keeps its routes for its open connections. But they must not take the node's
-//! other packets, so they move to a table that only packets from the VIP use. Each route gets two
-//! rules:
+//! A hidden VIP keeps these routes and those to its subnets for its connections. But they must not
+//! take the node's other packets, so they move to a table that only packets from the VIP use. Each
+//! route gets two rules:
 //!
 //! ```text
 //!   32763: from VIP to 10.0.0.0/8 lookup main suppress_prefixlength 8     the host's more specific routes still come first
@@ -22,7 +22,7 @@ use super::batch::{route_message, rule_message};
 use super::{Batch, MAIN_TABLE};
 use chinthe_config::Route;
 use chinthe_core::VipId;
-use chinthe_core::guard::GuardedVip;
+use chinthe_core::guard::{GuardVip, GuardedVip};
 
 /// The key under which [`Refusals`](super::Refusals) reports a refused route. No VIP has this
 /// address, so a refused route never makes a node give up a VIP.
@@ -48,18 +48,22 @@ pub(crate) struct Routes {
 }
 
 impl Routes {
-    /// Adds or renews the routes of a VIP that has these `addresses`.
+    /// Adds or renews the routes of a VIP that has these `addresses`, and routes to its `subnets`.
     pub(crate) fn add(
         &self,
         vip: &GuardedVip,
         addresses: &[IpAddr],
+        subnets: &[Route],
         interface: u32,
         batch: &mut Batch,
     ) {
-        for route in self
-            .of(vip.config.id)
-            .filter(|route| addresses.contains(&route.source))
-        {
+        // A route's gateway can be in one of the subnets, so those come first.
+        let routes = subnets.iter().chain(self.of(vip.config.id));
+        for route in routes.filter(|route| addresses.contains(&route.source)) {
+            if !vip.is_hidden && subnets.contains(route) {
+                batch.connect(interface, route.source, route.prefix);
+                continue;
+            }
             let mut message = message(route, interface, table(vip.is_hidden));
             message
                 .attributes
@@ -75,9 +79,15 @@ impl Routes {
 
     /// Removes a VIP's routes: with `is_hidden` those in the table for hidden VIPs, otherwise
     /// those in the main table.
-    pub(crate) fn remove(&self, vip: VipId, is_hidden: bool, batch: &mut Batch) {
-        self.of(vip)
-            .for_each(|route| remove(route, is_hidden, batch));
+    pub(crate) fn remove(&self, vip: &GuardVip, is_hidden: bool, batch: &mut Batch) {
+        let subnets = vip
+            .subnets
+            .iter()
+            .filter(|_| is_hidden)
+            .map(Route::to_subnet);
+        for route in self.of(vip.id).copied().chain(subnets) {
+            remove(&route, is_hidden, batch);
+        }
     }
 
     pub(crate) fn remove_former(&self, batch: &mut Batch) {
