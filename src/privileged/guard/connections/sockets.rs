@@ -224,6 +224,20 @@ impl Sockets {
         })
     }
 
+    /// The connections of local programs that `reset` ends. A proxy's connections from the VIP to
+    /// its backends last as long as those of its clients. The kernel doesn't name a socket's
+    /// process, so the user stands for the program.
+    fn ended_by(&self, vip: &GuardVip, reset: Reset, daemon_user: Option<u32>) -> Vec<&Socket> {
+        let all = self.of_programs(&vip.addresses, daemon_user);
+        let (mut ended, kept): (Vec<_>, Vec<_>) = all.partition(|socket| socket.gets(reset, vip));
+        let accepted = kept.iter().filter(|socket| !socket.is_orphan);
+        let users: BTreeSet<u32> = accepted.map(|socket| socket.user).collect();
+        ended.retain(|socket| {
+            self.listening.contains(&socket.local.port()) || !users.contains(&socket.user)
+        });
+        ended
+    }
+
     /// The number of local programs' connections at a VIP that `reset` leaves open.
     pub(super) fn count(&self, vip: &GuardVip, reset: Reset, daemon_user: Option<u32>) -> u64 {
         let all = self.of_programs(&vip.addresses, daemon_user);
@@ -239,9 +253,7 @@ impl Sockets {
         daemon_user: Option<u32>,
     ) -> io::Result<()> {
         let stranded = reset.stranded.then(|| self.stranded(&vip.addresses));
-        let of_programs = self
-            .of_programs(&vip.addresses, daemon_user)
-            .filter(|socket| socket.gets(reset, vip));
+        let of_programs = self.ended_by(vip, reset, daemon_user);
         for socket in stranded.into_iter().flatten().chain(of_programs) {
             let reply = request(
                 &self.kernel,
