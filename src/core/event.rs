@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::guard::{Reset, VipOrder, VipReport};
+use crate::guard::{Reached, Reset, VipOrder, VipReport};
 use crate::model::{
     Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, ConnectionList,
     Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation,
@@ -111,7 +111,7 @@ pub enum Input {
     /// Whether the kernel refuses the rules that pass packets to other nodes.
     RingRefused(bool),
     /// The verdict of the spread check; see [`VipOrder::SetPeer`].
-    Reached { vip: VipId, is_reached: bool },
+    Reached { vip: VipId, reached: Reached },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
     Held { vip: VipId, until: Time },
     /// The guard has removed a VIP's addresses after [`VipOrder::Release`].

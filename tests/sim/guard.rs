@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{
-    self, Guard, GuardAction, GuardVip, GuardedVip, Report, Reset, VipOrder, VipReport,
+    self, Guard, GuardAction, GuardVip, GuardedVip, Reached, Report, Reset, VipOrder, VipReport,
 };
 use chinthe_core::timing::{FENCE_MARGIN, GUARD_HEARTBEAT, Timing};
 use chinthe_core::{LinkState, Mac, Time, VipId};
@@ -713,12 +713,20 @@ impl World {
             .handle(guard::GuardEvent::Networks(networks), local);
     }
 
-    /// Whether the datagrams of the spread check come back from `peer`.
-    fn check_spreading(&self, index: usize, peer: Mac) -> bool {
+    /// Which datagrams of the spread check come back from `peer`.
+    fn check_spreading(&self, index: usize, peer: Mac) -> Reached {
         let other = (0..self.machines.len()).find(|other| mac(*other) == peer);
         let other = other.expect("a peer is a machine");
         let pair = [&self.machines[index], &self.machines[other]];
-        pair.iter().all(|machine| machine.is_connected()) && self.network.connects(index, other)
+        if !pair.iter().all(|machine| machine.is_connected())
+            || !self.network.connects(index, other)
+        {
+            Reached::ByNone
+        } else if pair[0].mtu > pair[1].mtu {
+            Reached::BySmall(pair[0].mtu)
+        } else {
+            Reached::ByAll
+        }
     }
 
     /// Puts the fence around those of the VIPs that have a hold. It is open for the time that the

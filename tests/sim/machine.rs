@@ -193,6 +193,7 @@ pub(crate) struct Machine {
     /// When it was last resumed after a pause during which its clock stood still.
     pub(crate) clock_stood_until: Time,
     pub(crate) link: bool,
+    pub(crate) mtu: u16,
     /// When its link came back or the machine was resumed.
     pub(crate) back_since: Time,
     pub(crate) kernel: Kernel,
@@ -243,6 +244,7 @@ impl Machine {
             paused: None,
             clock_stood_until: Time::ZERO,
             link: true,
+            mtu: 1500,
             back_since: Time::ZERO,
             kernel: Kernel::new(common.vips + 1, common.timing()),
             delayed_until: Time::ZERO,

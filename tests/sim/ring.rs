@@ -206,3 +206,18 @@ fn the_connections_of_seven_old_holders_continue() {
         assert!(world.machines[holder].answers(0));
     }
 }
+
+#[test]
+fn a_node_has_a_share_only_while_packets_of_its_mtu_pass_the_holder() {
+    let common = Common {
+        is_all_active: true,
+        ..Common::defaults(false)
+    };
+    let mut world = cluster_with(3, 1, &common);
+    for (mtu, shares, blocked) in [(9000, 2, Some(9000)), (1400, 3, None)] {
+        world.machines[2].mtu = mtu;
+        world.run_to(world.now + SECOND * 3);
+        assert_eq!(serving(&mut world, 0), shares);
+        assert_eq!(world.daemon_mut(2).core.vips()[0].blocked_mtu(), blocked);
+    }
+}

@@ -218,11 +218,9 @@ impl Core {
                     vip.ring_view.is_refused = is_refused;
                 }
             }
-            Input::Reached { vip, is_reached } => {
+            Input::Reached { vip, reached } => {
                 effects.revision += 1;
-                self.with_vip(vip, now, |vip, _| {
-                    vip.ring_view.is_reached = Some(is_reached);
-                });
+                self.with_vip(vip, now, |vip, _| vip.ring_view.record_check(reached));
             }
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| {

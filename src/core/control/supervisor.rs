@@ -201,7 +201,7 @@ impl Supervisor {
             VipReport::Link { state, mac, .. } => Input::Link { vip, state, mac },
             VipReport::Neighbour { address } => Input::Neighbour { vip, address },
             VipReport::Gateway(answers) => Input::Gateway { vip, answers },
-            VipReport::Reached(is_reached) => Input::Reached { vip, is_reached },
+            VipReport::Reached(reached) => Input::Reached { vip, reached },
             VipReport::NotDraining => Input::NotDraining { vip },
             VipReport::Connections(reset, _) => Input::ResetConfirmed { vip, reset },
             VipReport::Announced { .. } => return None,

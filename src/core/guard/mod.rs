@@ -27,7 +27,8 @@ use self::spread_check::{RingPackets, SpreadCheck};
 use self::vip::Hold;
 
 pub use self::protocol::{
-    GuardVip, Inherited, InheritedHold, Part, ProbeTarget, Report, Reset, VipOrder, VipReport,
+    GuardVip, Inherited, InheritedHold, Part, ProbeTarget, Reached, Report, Reset, VipOrder,
+    VipReport,
 };
 pub use self::reachability::{Network, ReachabilityWatch};
 pub use self::ring::{Ring, Shares};
@@ -90,7 +91,7 @@ pub enum GuardEvent {
     /// The result of [`GuardAction::ReadNetworks`].
     Networks(Vec<Network>),
     /// The result of [`GuardAction::CheckSpreading`] for a VIP and its peer.
-    SpreadingChecked(usize, Mac, bool),
+    SpreadingChecked(usize, Mac, Reached),
     /// This node has passed packets on in a ring since the last renewal.
     PassedOn {
         /// The IP version of the packets.

@@ -237,6 +237,17 @@ pub enum Part {
     Forwarding,
 }
 
+/// Which datagrams of the spread check come back from the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reached {
+    /// Also those that are as large as this node's MTU allows.
+    ByAll,
+    /// Only small ones. The value is this node's MTU in bytes.
+    BySmall(u16),
+    /// None.
+    ByNone,
+}
+
 /// A report about one VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VipReport {
@@ -292,7 +303,7 @@ pub enum VipReport {
     /// one. `None` if it has none.
     Gateway(Option<bool>),
     /// The verdict of the spread check: as soon as it is known, and after each change.
-    Reached(bool),
+    Reached(Reached),
     /// The guard has carried these resets out, and this many connections of local programs remain.
     Connections(Reset, u64),
     /// The guard has announced the VIP.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::protocol::Reached;
 use crate::model::Mac;
 
 /// The spread check fails after this many ticks without a reply.
@@ -19,7 +20,7 @@ pub(super) struct SpreadCheck {
     pub(super) peer: Option<Mac>,
     rounds: u32,
     misses: u32,
-    reported: Option<bool>,
+    reported: Option<Reached>,
 }
 
 impl SpreadCheck {
@@ -36,14 +37,14 @@ impl SpreadCheck {
     }
 
     /// Records the result of a round. Returns the verdict if it has changed.
-    pub(super) fn record(&mut self, reached: bool) -> Option<bool> {
-        if reached {
+    pub(super) fn record(&mut self, reached: Reached) -> Option<Reached> {
+        if reached == Reached::ByAll {
             self.misses = 0;
         } else if !self.is_urgent() {
             self.misses = self.misses.saturating_add(1);
         }
         self.rounds = self.rounds.saturating_add(1);
-        let is_known = reached || self.misses >= MISSES;
+        let is_known = reached == Reached::ByAll || self.misses >= MISSES;
         let verdict = Some(reached).filter(|_| is_known && self.reported != Some(reached));
         self.reported = verdict.or(self.reported);
         verdict

@@ -630,6 +630,11 @@ impl VipInstance {
         self.settings().is_all_active && self.misses_packets()
     }
 
+    /// This node's MTU in bytes, if the spread check fails only for packets of that size.
+    pub fn blocked_mtu(&self) -> Option<u16> {
+        self.ring_view.blocked_mtu.filter(|_| self.misses_packets())
+    }
+
     /// Whether a planned move from this node resets connections that should continue.
     pub fn cannot_drain(&self) -> bool {
         let vip = self.settings();

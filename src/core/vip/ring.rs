@@ -28,7 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::election::Rank;
 use crate::event::Output;
-use crate::guard::{Ring, Shares, VipOrder};
+use crate::guard::{Reached, Ring, Shares, VipOrder};
 use crate::members::Advertising;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
@@ -63,7 +63,9 @@ pub(crate) struct RingView {
     #[serde(skip)]
     pub(crate) peer: Option<Mac>,
     /// Whether the test packets of `peer` arrive here. `None` before the first result.
-    pub(crate) is_reached: Option<bool>,
+    pub(super) is_reached: Option<bool>,
+    /// This node's MTU, if only smaller test packets arrive.
+    pub(super) blocked_mtu: Option<u16>,
     /// With `announce = "route"`: until when the guard keeps the VIP's route announced.
     pub(crate) routed_until: Option<Time>,
     /// This node has taken the VIP from a holder that fell silent, and that may still return.
@@ -110,6 +112,14 @@ impl RingView {
     /// the draining.
     pub(super) fn works(&self) -> bool {
         !self.is_refused && self.is_reached != Some(false)
+    }
+
+    pub(crate) fn record_check(&mut self, reached: Reached) {
+        self.is_reached = Some(reached == Reached::ByAll);
+        self.blocked_mtu = match reached {
+            Reached::BySmall(mtu) => Some(mtu),
+            Reached::ByAll | Reached::ByNone => None,
+        };
     }
 
     /// Puts the ring in doubt after a process pause, so that no unknown connection is reset for a

@@ -149,6 +149,7 @@ impl Paths {
             let faults = [
                 vip.misses_spread_packets().then(|| PathFault::Spreading {
                     vip: vip.name().into(),
+                    mtu: vip.blocked_mtu(),
                 }),
                 match vip.lasting_disadvantage() {
                     Some(Reason::NoDefaultRoute) => Some(PathFault::DefaultRoute {

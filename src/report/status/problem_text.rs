@@ -418,7 +418,7 @@ impl Problem {
                     Some(reason) => (format!("its kernel refuses {reason}"), RING_NEEDS),
                     None => (
                         "no test packet with a client's source address arrives from the next holder".into(),
-                        "a port filter of the hypervisor or switch may drop such packets: allow foreign source addresses from the nodes. Or the other node's kernel or firewall has a problem of its own",
+                        "a port filter of the hypervisor or switch may drop such packets: allow foreign source addresses from the nodes. Or the other node has a smaller MTU, or its kernel or firewall has a problem of its own",
                     ),
                 };
                 of_node(
@@ -711,7 +711,17 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             ),
             "try the VIP as a client; a node can't check forwarded services while connections from before the move continue on it",
         ),
-        PathFault::Spreading { vip } => (
+        PathFault::Spreading {
+            vip,
+            mtu: Some(mtu),
+        } => (
+            vip,
+            format!(
+                "`{node}` gets no share of `{vip}`: packets of its MTU, {mtu} bytes, don't pass the holder, but small ones do"
+            ),
+            "give the VIP's interface the same MTU on all nodes and on their switch ports; `ip link` shows it",
+        ),
+        PathFault::Spreading { vip, mtu: None } => (
             vip,
             format!(
                 "`{node}` gets no share of `{vip}`: the network drops the packets that the holder passes on, or the answers"

@@ -171,8 +171,9 @@ pub enum PathFault {
     /// This node has handed a VIP over because it failed the path checks, and no check of the new
     /// holder has succeeded since.
     Unresolved { vip: String },
-    /// The packets that the holder of a VIP passes on don't arrive on this node.
-    Spreading { vip: String },
+    /// The packets that the holder of a VIP passes on don't arrive on this node. `mtu` is this
+    /// node's MTU if smaller packets do.
+    Spreading { vip: String, mtu: Option<u16> },
     /// This node lacks a default route that other nodes which serve a VIP have.
     DefaultRoute { vip: String },
     /// The gateway of this node doesn't answer, and that of another candidate for a VIP does.

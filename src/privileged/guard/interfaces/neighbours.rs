@@ -145,11 +145,11 @@ impl Neighbours {
     }
 
     /// Sends the datagram of the [`spread_check`] to another node.
-    pub(crate) fn send_spread_check(&self, vip: IpAddr, peer: Mac) -> io::Result<()> {
+    pub(crate) fn send_spread_check(&self, vip: IpAddr, size: u16, peer: Mac) -> io::Result<()> {
         let ethertype = u16::from_be_bytes(Version::of(vip).ether_type);
         self.arp
             .get_ref()
-            .send(ethertype, &spread_check::packet(vip), peer)
+            .send(ethertype, &spread_check::packet(vip, size), peer)
     }
 
     /// Reads the queued ARP and ND packets. Returns which MAC addresses claim or probe which IP

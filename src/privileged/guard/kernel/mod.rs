@@ -139,6 +139,7 @@ pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
     pub(crate) mac: Mac,
+    pub(crate) mtu: u16,
     /// The interface is up and has a carrier.
     pub(crate) up: bool,
     /// The interface can have IPv6 addresses.
@@ -401,6 +402,7 @@ fn link(message: &LinkMessage) -> Link {
         name: String::new(),
         mac: Mac::default(),
         up: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
+        mtu: 0,
         has_ipv6: false,
         is_bridge: false,
         needs_fence: !flags.contains(LinkFlags::Loopback) && !is_port(message),
@@ -413,6 +415,7 @@ fn link(message: &LinkMessage) -> Link {
                     link.mac = Mac(mac);
                 }
             }
+            LinkAttribute::Mtu(mtu) => link.mtu = u16::try_from(*mtu).unwrap_or(u16::MAX),
             LinkAttribute::LinkInfo(infos) => {
                 link.is_bridge = infos.contains(&LinkInfo::Kind(InfoKind::Bridge));
             }

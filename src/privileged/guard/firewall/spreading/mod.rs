@@ -14,11 +14,12 @@ use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::keys;
 use crate::netlink::{Reply, octets, request};
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{Guard, GuardEvent, Part, Shares};
+use chinthe_core::guard::{Guard, GuardEvent, Part, Reached, Shares};
 use chinthe_core::{Mac, VipId};
+use chinthe_wire::spread_check::SMALL;
 
-/// How many test datagrams each round sends to the peer. At a packet loss of 20 % a check then
-/// fails in one of ten million rounds.
+/// How many large test datagrams each round sends to the peer. At a packet loss of 20 % a check
+/// then fails in one of ten million rounds.
 const DATAGRAMS: usize = 4;
 
 /// Installs the rules that spread each VIP's clients over the nodes, and carries the spread check
@@ -113,19 +114,26 @@ impl Spreading {
             let Some(open) = &interfaces.of(vip).open else {
                 continue;
             };
+            let config = &guard.vips()[vip].config;
+            // The rules of the tunnel limit the segments instead.
+            let mtu = if config.is_routed {
+                SMALL
+            } else {
+                open.link.mtu
+            };
             let mut sent_from = BTreeSet::new();
-            for address in &guard.vips()[vip].config.addresses {
+            for address in &config.addresses {
                 let path = (open.link.index, peer, address.is_ipv4());
                 let source = sources.entry(path).or_insert_with(|| {
-                    for _ in 0..DATAGRAMS {
+                    for size in [mtu; DATAGRAMS].into_iter().chain([SMALL]) {
                         // A send error looks like a missing reply.
-                        let _ = open.neighbours.send_spread_check(*address, peer);
+                        let _ = open.neighbours.send_spread_check(*address, size, peer);
                     }
                     *address
                 });
                 sent_from.insert(*source);
             }
-            checks.push((vip, peer, sent_from));
+            checks.push((vip, peer, mtu, sent_from));
         }
         let name = tables.name(Part::Spreading);
         if !checks.is_empty() {
@@ -139,10 +147,19 @@ impl Spreading {
             self.round = Some(tokio::spawn(async move {
                 let parts = dump.wait().await.unwrap_or_default();
                 let replies: BTreeSet<&[u8]> = parts.iter().flat_map(|part| keys(part)).collect();
-                let results = checks.into_iter().map(|(vip, peer, sent_from)| {
-                    let reached = sent_from
-                        .iter()
-                        .all(|source| replies.contains(&*octets(*source)));
+                let results = checks.into_iter().map(|(vip, peer, mtu, sent_from)| {
+                    let has_returned = |size: u16| {
+                        sent_from.iter().all(|source| {
+                            replies.contains(
+                                &*[&octets(*source)[..], &size.to_be_bytes(), &[0; 2]].concat(),
+                            )
+                        })
+                    };
+                    let reached = match (has_returned(mtu), has_returned(SMALL)) {
+                        (true, _) => Reached::ByAll,
+                        (false, true) => Reached::BySmall(mtu),
+                        (false, false) => Reached::ByNone,
+                    };
                     GuardEvent::SpreadingChecked(vip, peer, reached)
                 });
                 results.collect()

@@ -18,7 +18,7 @@ use crate::guard::firewall::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
     Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, pair,
 };
-use crate::netlink::rule::{Header, Meta, Rule};
+use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{Version, octets};
 use chinthe_config::{ServedPorts, Transport};
@@ -71,7 +71,7 @@ pub(super) fn table(
     );
     add_vips(&mut batch, vips, lifetime);
     for version in Version::ALL {
-        batch.add_dynamic_set(&version.named("reached"), version.address, None);
+        batch.add_dynamic_set(&version.named("reached"), version.with_port(), None);
     }
     let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
     for vip in vips {
@@ -104,8 +104,8 @@ pub(super) fn table(
     batch
 }
 
-/// The requests that dump the addresses whose test datagrams have come back, one for each IP
-/// version.
+/// The requests that dump the address and the size of the test datagrams that have come back, one
+/// for each IP version.
 pub(super) fn dump_reached(name: &TableName) -> [Vec<u8>; 2] {
     Version::ALL.map(|version| dump_elements(FAMILY, name, &version.named("reached")))
 }
@@ -255,6 +255,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
         .in_set(&vips);
     let reply = version
         .destination(reply)
+        .load(Header::Transport, SOURCE_PORT, 2, version.next_register())
         .renew_in(&version.named("reached"), REACHED);
     batch.add_rule(
         ingress,
