@@ -307,6 +307,8 @@ impl GuardSupervisor {
                     self.former_addresses.clear();
                     self.former_routes.clear();
                 }
+                // The spreading rules need the nodes as soon as they have shares.
+                self.update_nodes(core.members());
                 core.vips().iter().for_each(|vip| self.set_shares(vip));
             }
             Report::Refused { error, hint } => self.lose(&GuardError::Refused { error, hint }),

@@ -177,7 +177,10 @@ impl GuardProcess {
                     }
                 }
                 Order::SetSealer(sealer) => self.peers.sealer = sealer,
-                Order::SetNodes(macs) => self.guard.handle(GuardEvent::Nodes(macs), now()),
+                Order::SetNodes(macs) => {
+                    self.guard.handle(GuardEvent::Nodes(macs), now());
+                    self.spreading.is_outdated = true;
+                }
                 Order::SetServedPorts(ports) => {
                     self.firewall.served_ports = ports;
                     self.firewall

@@ -33,7 +33,8 @@ pub(crate) struct Spreading {
     awaits_shares: bool,
     /// What the installed nftables table contains, so that it is built only after a change.
     installed: Vec<SpreadVip>,
-    /// Shares or interfaces may have changed since the rules were last compared with them.
+    installed_nodes: BTreeSet<Mac>,
+    /// Shares, nodes or interfaces may have changed since the rules were last compared with them.
     pub(crate) is_outdated: bool,
     /// The task that reads the replies of the latest round.
     pub(crate) round: Option<JoinHandle<Vec<GuardEvent>>>,
@@ -54,6 +55,7 @@ impl Spreading {
                 .collect(),
             awaits_shares: config.vips.iter().any(|vip| vip.is_all_active),
             installed: Vec::new(),
+            installed_nodes: BTreeSet::new(),
             is_outdated: true,
             round: None,
         }
@@ -86,12 +88,14 @@ impl Spreading {
             })
         });
         let vips: Vec<SpreadVip> = vips.collect();
-        if vips != self.installed {
+        let nodes = guard.reachability().nodes();
+        if vips != self.installed || *nodes != self.installed_nodes {
             let name = tables.name(Part::Spreading);
             let table = (!vips.is_empty())
-                .then(|| table::table(&name, &vips, &self.ports, self.rule_lifetime));
+                .then(|| table::table(&name, &vips, nodes, &self.ports, self.rule_lifetime));
             tables.set(Part::Spreading, table);
             self.installed = vips;
+            self.installed_nodes.clone_from(nodes);
         }
     }
 

@@ -5,18 +5,22 @@
 //! nodes have the same buckets and the rules, so a takeover changes nothing here. A packet that was
 //! spread has a TTL of the [ring](crate::guard::firewall::ring), and no node spreads it again.
 //!
+//! Any sender can choose such a TTL, so it counts only in a frame from a node's MAC address. From
+//! another sender the packet is spread, but keeps its TTL. A new TTL would let a packet circle
+//! forever while one node doesn't know the MAC address of another.
+//!
 //! The rules also send the datagrams of the [`spread_check`] back, and record those that come back.
 //! Each VIP needs that check, because a planned move relies on it.
 //! They apply only to the addresses in the sets `vips4` and `vips6`, whose elements expire if the
 //! guard dies.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::guard::firewall::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
-    Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, pair,
+    Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, element, pair,
 };
 use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
@@ -61,6 +65,7 @@ pub(super) struct Link {
 pub(super) fn table(
     name: &TableName,
     vips: &[SpreadVip],
+    nodes: &BTreeSet<Mac>,
     ports: &[ServedPorts],
     lifetime: Duration,
 ) -> Batch {
@@ -70,6 +75,13 @@ pub(super) fn table(
         "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
     add_vips(&mut batch, vips, lifetime);
+    if !ports.is_empty() {
+        batch.add_fixed_set(
+            "nodes",
+            (TYPE_MAC, 6),
+            nodes.iter().map(|mac| element(&mac.0)),
+        );
+    }
     for version in Version::ALL {
         batch.add_dynamic_set(&version.named("reached"), version.with_port(), None);
     }
@@ -173,6 +185,19 @@ fn add_spreading(
             version.elements(addresses.iter().copied()),
         );
 
+        let to_node = format!("{set}_send");
+        batch.add_chain(&to_node, "send the packet to that node");
+        let unmarked = version
+            .ttl(version.netdev_packet())
+            .outside(&TTL_RANGE.0, &TTL_RANGE.1);
+        let marked = version.set_ttl(unmarked, first_ttl(shares.steps));
+        batch.add_rule(
+            &to_node,
+            &marked.because("the TTL marks the packet as spread"),
+        );
+        let departure = send(batch, frame(version), version, link, addresses);
+        batch.add_rule(&to_node, &departure);
+
         let buckets = shares.buckets();
         // The map has only the buckets of other nodes. A packet of this node's own bucket finds no
         // element, and stays here.
@@ -185,15 +210,18 @@ fn add_spreading(
         let node = client
             .hash(version.address.1 + 4, buckets.len() as u32, SEED)
             .look_up_in(nodes, 0);
-        let rule = version.set_ttl(node.store(Header::Link, 0, 6), first_ttl(shares.steps));
-        let rule = send(batch, rule, version, link, addresses);
-        batch.add_rule(
-            &by_hash,
-            &rule.because("the TTL marks the packet as spread"),
-        );
+        batch.add_rule(&by_hash, &node.store(Header::Link, 0, 6).jump(&to_node));
     }
 
     batch.add_chain(&by_port, "only the ports of services are spread");
+    let in_ring = version
+        .ttl(frame(version))
+        .within(&TTL_RANGE.0, &TTL_RANGE.1);
+    let from_node = in_ring.load(Header::Link, 6, 6, 0).in_set("nodes");
+    batch.add_rule(
+        &by_port,
+        &from_node.accept().because("a node has passed it on"),
+    );
     for ports in ports.iter().filter(|ports| version.has(ports.first.ip())) {
         let rule = of_transport(version.netdev_packet(), version, ports.transport);
         let rule = version.only_to_ports(rule, ports);
@@ -203,9 +231,7 @@ fn add_spreading(
     let to_vip = version
         .destination(version.netdev_packet())
         .in_set(&version.named("vips"));
-    let mut from_client = version
-        .ttl(to_vip.meta_is(Meta::PacketType, &[libc::PACKET_HOST]))
-        .outside(&TTL_RANGE.0, &TTL_RANGE.1);
+    let mut from_client = to_vip.meta_is(Meta::PacketType, &[libc::PACKET_HOST]);
     if version.is_ipv4() {
         from_client = from_client
             .load(Header::Network, FRAGMENT.0, 2, 0)
@@ -215,7 +241,7 @@ fn add_spreading(
         ingress,
         &from_client
             .jump(&by_port)
-            .because("not spread yet, and no fragment"),
+            .because("a fragment stays on this node"),
     );
 }
 
