@@ -81,6 +81,8 @@ const HELPER_CALLS: &[i64] = &[
     #[cfg(target_arch = "x86_64")]
     SYS_epoll_wait,
     SYS_eventfd2,
+    SYS_timerfd_create,
+    SYS_timerfd_settime,
     SYS_futex,
     #[cfg(target_arch = "x86_64")]
     SYS_poll,

@@ -67,22 +67,15 @@ impl Routing {
         self.is_outdated = true;
     }
 
-    /// When [`start_if_due`](Self::start_if_due) is due.
+    /// When [`start_if_due`](Self::start_if_due) is due. A regular read waits for the guard's tick.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        self.running.is_none().then(|| {
-            self.read_at
-                + if self.is_outdated {
-                    MIN_INTERVAL
-                } else {
-                    INTERVAL
-                }
-        })
+        (self.running.is_none() && self.is_outdated).then(|| self.read_at + MIN_INTERVAL)
     }
 
     /// Starts a task that reads the kernel's tables and corrects the source routing, if that is
     /// due. The guard's loop continues meanwhile.
     pub(crate) fn start_if_due(&mut self, interfaces: &Interfaces) {
-        if self.deadline().is_some_and(|at| now() >= at) {
+        if self.running.is_none() && now() >= self.deadline().unwrap_or(self.read_at + INTERVAL) {
             self.read_at = now();
             self.is_outdated = false;
             // The tunnel needs no source routing: replies from a routed VIP follow the node's

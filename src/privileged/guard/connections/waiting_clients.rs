@@ -57,21 +57,17 @@ pub(crate) struct WaitingClients {
 }
 
 impl WaitingClients {
-    /// When [`maintain`](Self::maintain) is due.
+    /// When [`maintain`](Self::maintain) is due. A new listing waits for the guard's tick.
     pub(crate) fn deadline(&self) -> Option<Time> {
-        if self.unreported.is_empty() {
-            self.running
-                .is_none()
-                .then_some(self.listed_at + self.interval)
-        } else {
-            Some(self.report_at)
-        }
+        (!self.unreported.is_empty()).then_some(self.report_at)
     }
 
     /// If it is due, reports the next burst of connection lists, or starts to list the connections
     /// again when all are reported.
     pub(crate) fn maintain(&mut self, vips: &[GuardedVip], reporter: &Reporter) {
-        if self.deadline().is_none_or(|at| now() < at) {
+        if self.running.is_some()
+            || now() < self.deadline().unwrap_or(self.listed_at + self.interval)
+        {
             return;
         }
         if self.unreported.is_empty() {

@@ -8,9 +8,14 @@ mod start;
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
+use rustix::time::{
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
+};
 use tokio::io::unix::AsyncFd;
 
 use crate::clock::now;
@@ -29,9 +34,10 @@ use crate::guard::network::direct_requests::DirectRequests;
 use crate::guard::network::{self, Peers};
 use crate::guard::protocol::Order;
 use crate::guard::reporter::Reporter;
-use crate::launcher::channel::{Channel, Received};
+use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::netlink::drops;
 use crate::netlink::requests::task_result;
+use chinthe_core::Time;
 use chinthe_core::guard::{Guard, GuardAction, GuardEvent, Report};
 use chinthe_core::timing::LEASE_RENEWAL;
 
@@ -65,6 +71,9 @@ impl GuardProcess {
         let mut changes = changes.ready_chunks(MAX_CHANGES);
         let mut network_readable = true;
         let mut rules_changed = true;
+        // A timer of tokio wakes the thread once for each level of its wheel.
+        let flags = TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK;
+        let timer = async_socket(timerfd_create(TimerfdClockId::Monotonic, flags)?)?;
         loop {
             self.read_orders().await?;
             if self.has_ended {
@@ -111,11 +120,7 @@ impl GuardProcess {
                 .into_iter()
                 .flatten()
                 .fold(now() + LEASE_RENEWAL, Ord::min);
-            let sleep = if more {
-                Duration::ZERO
-            } else {
-                deadline.since(now())
-            };
+            set_timer(timer.get_ref(), if more { now() } else { deadline })?;
             network_readable = more;
             rules_changed = false;
             tokio::select! {
@@ -136,7 +141,7 @@ impl GuardProcess {
                 () = self.routing.await_result() => {}
                 () = self.connections.await_result(&self.reporter) => {}
                 () = self.waiting_clients.await_listing(&self.reporter) => {}
-                () = tokio::time::sleep(sleep) => {}
+                ready = timer.readable() => ready?.clear_ready(),
             }
         }
     }
@@ -409,4 +414,16 @@ impl GuardProcess {
         }
         self.interfaces.report_links();
     }
+}
+
+/// Lets the timer expire at `deadline`, but not within the next millisecond. So a deadline that
+/// stays in the past can't make this real-time thread spin.
+fn set_timer(timer: &OwnedFd, deadline: Time) -> io::Result<()> {
+    let time = deadline.since(now()).max(Duration::from_millis(1));
+    let once = Itimerspec {
+        it_interval: Timespec::default(),
+        it_value: time.try_into().map_err(io::Error::other)?,
+    };
+    timerfd_settime(timer, TimerfdTimerFlags::empty(), &once)?;
+    Ok(())
 }
