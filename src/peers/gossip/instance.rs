@@ -1,6 +1,6 @@
 //! One instance of chitchat, from its start to its end.
 //!
-//! chitchat itself exchanges its state with three random members every 500 ms. That is too slow for
+//! chitchat itself exchanges its state with three random members each second. That is too slow for
 //! changes and for new nodes, so this module starts more exchanges:
 //!
 //! | event | action |
@@ -8,7 +8,8 @@
 //! | this node has a new value | publish it, then exchange with all members, twice |
 //! | a peer has a new address or has just proven itself | exchange with it |
 //! | a datagram was received | read chitchat's state if it has changed, and report it |
-//! | 500 ms have passed | read it again, and exchange with some of the peers that do not answer |
+//! | a second has passed | read it again, and exchange with some of the peers that do not answer |
+//! | half a second later, unless the cluster is idle | do the same, and exchange with three members |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -19,7 +20,7 @@ use chitchat::{
     ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, spawn_chitchat,
 };
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep_until};
 
 use super::directory::{Directory, LEFT, MAX_MEMBERS, STATE};
 use super::supervisor::Context;
@@ -27,7 +28,12 @@ use super::transport::{SealedTransport, lock};
 use super::view::{self, Namesake, OwnValues, View};
 use super::{Dropped, Report};
 
+/// The time between two rounds while values or members change.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The time between two of chitchat's own rounds, which are all that an idle cluster needs.
+const IDLE_INTERVAL: Duration = INTERVAL.saturating_mul(2);
+/// How many members a round between two of chitchat's reaches.
+const MEMBERS_PER_ROUND: usize = 3;
 /// After this time each member has received the state of all others, even if datagrams were lost.
 const SETTLED: Duration = INTERVAL.saturating_mul(8);
 /// The shortest time between two reads of chitchat's state.
@@ -89,8 +95,9 @@ struct Instance {
     push_at: Option<Instant>,
     read_at: Option<Instant>,
     last_read_at: Option<Instant>,
-    /// Of the last read.
+    /// The fingerprint of chitchat's state, and when it has last changed.
     fingerprint: u64,
+    changed_at: Instant,
     /// Peers with which an exchange was started when their addresses were new.
     greeted: BTreeSet<SocketAddr>,
     /// How many silent peers have been tried: each round continues where the last one ended.
@@ -151,6 +158,7 @@ pub(super) async fn run(
         read_at: None,
         last_read_at: None,
         fingerprint: 0,
+        changed_at: Instant::now(),
         greeted: BTreeSet::new(),
         tried: 0,
         namesakes: BTreeMap::new(),
@@ -159,8 +167,10 @@ pub(super) async fn run(
     instance.greet_new_peers();
     let stopped = instance.chitchat.0.termination_watcher();
     tokio::pin!(stopped);
-    let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = interval(IDLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut further_ticks = interval_at(Instant::now() + INTERVAL, IDLE_INTERVAL);
+    further_ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         tokio::select! {
             result = &mut stopped => {
@@ -177,25 +187,23 @@ pub(super) async fn run(
                 return Ok(InstanceExit::Left);
             }
             Ok(()) = address.changed() => return Ok(InstanceExit::Moved),
-            _ = ticks.tick() => {
-                context.channel.report_traffic();
-                context.shared.report_busy(&context.report);
-                instance.read().await?;
-                instance.try_silent_peers();
+            _ = ticks.tick() => instance.tick().await?,
+            _ = further_ticks.tick(), if instance.changed_at.elapsed() < SETTLED => {
+                instance.tick().await?;
+                instance.exchange_with_some_members();
             }
             () = context.channel.received.notified() => {
                 for peer in context.channel.take_proven() {
                     instance.exchange_with(peer);
                 }
-                let next = instance.last_read_at.map_or_else(Instant::now, |at| at + READ_INTERVAL);
-                instance.read_at.get_or_insert(next);
+                instance.schedule_read().await;
             }
             () = context.shared.peers_changed.notified() => instance.greet_new_peers(),
             () = context.shared.values_changed.notified() => {
                 let next = instance.published_at.map_or_else(Instant::now, |at| at + PUBLISH_INTERVAL);
                 instance.publish_at.get_or_insert(next);
             }
-            () = until(instance.read_at) => instance.read_if_changed().await?,
+            () = until(instance.read_at) => instance.read().await?,
             () = until(instance.publish_at) => instance.publish().await?,
             () = until(instance.push_at) => instance.push(),
         }
@@ -213,7 +221,7 @@ fn settings(context: &Context, address: SocketAddr, generation: u64) -> Chitchat
     ChitchatConfig {
         chitchat_id: ChitchatId::new(context.identity.name.as_str(), generation, address),
         cluster_id: context.identity.cluster.clone(),
-        gossip_interval: INTERVAL,
+        gossip_interval: IDLE_INTERVAL,
         listen_addr: address,
         // This module contacts the peers itself.
         seed_nodes: Vec::new(),
@@ -244,22 +252,46 @@ impl Instance {
         let _ = self.chitchat.0.gossip(peer);
     }
 
-    async fn read_if_changed(&mut self) -> Result<(), Failure> {
-        self.read_at = None;
-        self.last_read_at = Some(Instant::now());
+    fn exchange_with_some_members(&self) {
+        let mut members = self.members();
+        members.sort_by_cached_key(|_| chinthe_wire::random::<2>());
+        for member in members.into_iter().take(MEMBERS_PER_ROUND) {
+            self.exchange_with(member);
+        }
+    }
+
+    async fn tick(&mut self) -> Result<(), Failure> {
+        self.context.channel.report_traffic();
+        self.context.shared.report_busy(&self.context.report);
+        self.read().await?;
+        self.try_silent_peers();
+        Ok(())
+    }
+
+    /// Schedules a read if chitchat's state has changed.
+    async fn schedule_read(&mut self) {
+        if self.read_at.is_some() {
+            return;
+        }
         let fingerprint = self
             .chitchat
             .0
             .with_chitchat(|chitchat| view::fingerprint(chitchat))
             .await;
-        if std::mem::replace(&mut self.fingerprint, fingerprint) == fingerprint {
-            return Ok(());
+        if fingerprint != self.fingerprint {
+            self.fingerprint = fingerprint;
+            self.changed_at = Instant::now();
+            self.read_at = Some(
+                self.last_read_at
+                    .map_or(self.changed_at, |at| at + READ_INTERVAL),
+            );
         }
-        self.read().await
     }
 
     /// Reads chitchat's state and reports what has changed.
     async fn read(&mut self) -> Result<(), Failure> {
+        self.read_at = None;
+        self.last_read_at = Some(Instant::now());
         let before = self.context.directory();
         let view = self
             .chitchat

@@ -196,6 +196,17 @@ impl Socket for SealedSocket {
         {
             *count += 1;
         }
+        // An empty last message of an exchange would only wake the peer.
+        #[expect(
+            clippy::default_trait_access,
+            reason = "chitchat doesn't export the type"
+        )]
+        let empty = ChitchatMessage::Ack {
+            delta: Default::default(),
+        };
+        if message == empty {
+            return Ok(());
+        }
         if let Some(bytes) = codec::encode(&message) {
             self.channel.seal_and_send(&bytes, self.address, to);
         }
