@@ -187,7 +187,7 @@ impl HealthChecks {
 
     fn order(&self, order: Order) {
         if let Some(orders) = &self.orders {
-            // Fails only if the thread has panicked, which `drop` reports.
+            // Fails only if the thread has panicked, which ends the daemon.
             let _ = orders.send(order);
         }
     }
@@ -196,11 +196,7 @@ impl HealthChecks {
 impl Drop for HealthChecks {
     fn drop(&mut self) {
         drop(self.orders.take());
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the health thread has panicked");
-        }
+        let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 

@@ -1,6 +1,7 @@
 //! The life of the daemon's process: it opens what the node needs, gives up its privileges, starts
 //! the threads, and ends them.
 
+mod panics;
 mod prepare;
 
 use std::fs;
@@ -62,6 +63,7 @@ pub struct RunOptions {
 /// Runs the daemon until it gets a signal to stop. Must be called before the process starts any
 /// thread.
 pub fn run(options: &RunOptions) -> Result<(), RunError> {
+    panics::abort_on_panic();
     let (launcher, old_daemon) = Launcher::connect().map_err(|error| {
         Failure::new(
             format!("no connection to the launcher: {error}"),
@@ -186,8 +188,6 @@ fn run_daemon(
     // The send fails only if the driver's thread could not drop its privileges. It has then ended,
     // and `join` returns that error.
     let _ = start_driver.send((driver, inheritance));
-    // A panic of the control loop is a crash: the guard removes the VIPs, and the launcher starts
-    // another daemon.
     let end = thread.join().unwrap_or_else(|_| std::process::abort());
     let end = end.unwrap_or_else(|error| DriverExit::Stopped(Some(error), OldDaemons::default()));
 

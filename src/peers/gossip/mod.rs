@@ -48,6 +48,9 @@ use self::directory::{is_valid_key, is_valid_value};
 use self::supervisor::{Context, WallClock};
 use self::transport::{Datagram, SealedChannel, lock};
 
+/// The name of the gossip thread.
+pub const THREAD: &str = "gossip";
+
 /// Enough datagrams for 16 of the longest messages, which a new node gets. Gossip repeats what is
 /// lost.
 const INBOX_SIZE: usize = 1024;
@@ -153,7 +156,7 @@ impl Gossip {
             .build()?;
         let (gossip, supervisor) = assemble(identity, send, report, Box::new(wall_clock));
         thread::Builder::new()
-            .name("gossip".into())
+            .name(THREAD.into())
             .spawn(move || runtime.block_on(supervisor))?;
         Ok(gossip)
     }
