@@ -1,13 +1,14 @@
 //! Notifications from other threads to the driver: a bounded queue, and a file descriptor that
 //! wakes the driver.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
@@ -16,14 +17,14 @@ use crate::background::reload::{Checked, Current};
 use crate::cluster::reload_messages::View;
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::ErrorReport;
-use chinthe_core::ServiceId;
+use chinthe_core::{BackendId, ServiceId, VipId};
 use chinthe_health::HealthReport;
 use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
-/// The length of the driver's inbox. Notifications that don't fit are dropped. The driver handles
-/// this many within a few milliseconds.
+/// The length of the driver's inbox. Notifications that don't fit are dropped, unless they have a
+/// [`Subject`]. The driver handles this many within a few milliseconds.
 const CAPACITY: usize = 4096;
 /// Reports from health checks, proxy and gossip leave this many places in the inbox free, so that a
 /// flood of them can't displace a signal or an operator's request.
@@ -80,7 +81,35 @@ pub(crate) enum Notification {
     Terminate,
 }
 
+/// What a report is about that its sender doesn't repeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Subject {
+    Path(u64),
+    Notified(VipId),
+    Agent(BackendId, SocketAddr),
+    Directory,
+    Namesake { is_younger: bool },
+}
+
+/// The latest report about each subject that has not fitted into the queue.
+type Overflow = Arc<Mutex<BTreeMap<Subject, Notification>>>;
+
 impl Notification {
+    fn subject(&self) -> Option<Subject> {
+        Some(match self {
+            Self::Health(HealthReport::Path { number, .. }) => Subject::Path(*number),
+            Self::Health(HealthReport::Notified { change, .. }) => Subject::Notified(change.vip.id),
+            Self::Health(HealthReport::Agent(agent)) => {
+                Subject::Agent(agent.backend, agent.address)
+            }
+            Self::Gossip(gossip::Report::Directory(_)) => Subject::Directory,
+            Self::Gossip(gossip::Report::NameTaken { younger, .. }) => Subject::Namesake {
+                is_younger: *younger,
+            },
+            _ => return None,
+        })
+    }
+
     /// Whether the notification wakes the driver. Other notifications wait for the next round of
     /// the control loop, 100 ms at most.
     fn is_urgent(&self) -> bool {
@@ -99,6 +128,7 @@ pub(crate) struct InboxSender {
     queue: SyncSender<Notification>,
     /// How many reports were sent since the driver last emptied the queue.
     reports: Arc<AtomicUsize>,
+    overflow: Overflow,
     wakeup: Arc<OwnedFd>,
 }
 
@@ -107,6 +137,7 @@ pub(crate) struct InboxSender {
 pub(crate) struct DriverInbox {
     queue: Receiver<Notification>,
     reports: Arc<AtomicUsize>,
+    overflow: Overflow,
     wakeup: Arc<OwnedFd>,
 }
 
@@ -114,9 +145,11 @@ pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
     let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     let (sender, queue) = sync_channel(CAPACITY);
     let reports = Arc::default();
+    let overflow = Overflow::default();
     let sender = InboxSender {
         queue: sender,
         reports: Arc::clone(&reports),
+        overflow: Arc::clone(&overflow),
         wakeup: Arc::clone(&wakeup),
     };
     Ok((
@@ -124,15 +157,28 @@ pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
         DriverInbox {
             queue,
             reports,
+            overflow,
             wakeup,
         },
     ))
 }
 
 impl InboxSender {
-    /// Queues a notification for the driver. Never blocks: the notification is dropped if the inbox
-    /// is full.
+    /// Queues a notification for the driver. Never waits for it: see [`CAPACITY`].
     pub(crate) fn send(&self, notification: Notification) {
+        let Some(subject) = notification.subject() else {
+            self.try_send(notification);
+            return;
+        };
+        let mut overflow = self.overflow.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.try_send(notification) {
+            Some(refused) => overflow.insert(subject, refused),
+            None => overflow.remove(&subject),
+        };
+    }
+
+    /// Returns the notification if it doesn't fit.
+    fn try_send(&self, notification: Notification) -> Option<Notification> {
         let is_report = matches!(
             notification,
             Notification::Health(_) | Notification::Proxy(_) | Notification::Gossip(_)
@@ -143,9 +189,16 @@ impl InboxSender {
             0
         };
         let wakes = notification.is_urgent() || waiting >= MAX_WAITING;
-        if waiting < CAPACITY - RESERVED && self.queue.try_send(notification).is_ok() && wakes {
+        if waiting >= CAPACITY - RESERVED {
+            return Some(notification);
+        }
+        if let Err(TrySendError::Full(notification)) = self.queue.try_send(notification) {
+            return Some(notification);
+        }
+        if wakes {
             let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
         }
+        None
     }
 
     /// Sends a notification that has an answer. The receiver gets an error if the notification is
@@ -164,7 +217,11 @@ impl DriverInbox {
     /// Removes and returns all queued notifications.
     pub(crate) fn take(&self) -> Vec<Notification> {
         let _ = rustix::io::read(&*self.wakeup, &mut [0; 8]);
-        let notifications = self.queue.try_iter().take(CAPACITY).collect();
+        let mut notifications: Vec<_> = self.queue.try_iter().take(CAPACITY).collect();
+        // If a sender has the lock, these reports wait for the next round.
+        if let Ok(mut overflow) = self.overflow.try_lock() {
+            notifications.extend(std::mem::take(&mut *overflow).into_values());
+        }
         self.reports.store(0, Ordering::Relaxed);
         notifications
     }
@@ -179,6 +236,7 @@ impl AsFd for DriverInbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use chinthe_health::PathOutcome;
 
     #[test]
     fn notifications_that_do_not_fit_are_dropped() {
@@ -257,5 +315,29 @@ mod tests {
         assert_eq!(first.try_recv(), Err(oneshot::error::TryRecvError::Empty));
         assert_eq!(last.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         drop(inbox);
+    }
+
+    #[test]
+    fn a_full_inbox_keeps_the_latest_outcome_of_each_path_check() {
+        let (sender, inbox) = inbox().unwrap();
+        let checks = 2 * CAPACITY as u64;
+        for outcome in [PathOutcome::Impossible, PathOutcome::Works] {
+            for number in 0..checks {
+                sender.send(Notification::Health(HealthReport::Path {
+                    number,
+                    outcome: outcome.clone(),
+                }));
+            }
+        }
+        let mut latest = BTreeMap::new();
+        for notification in inbox.take() {
+            if let Notification::Health(HealthReport::Path { number, outcome }) = notification {
+                latest.insert(number, outcome);
+            }
+        }
+        let working = latest
+            .values()
+            .filter(|outcome| **outcome == PathOutcome::Works);
+        assert_eq!(working.count() as u64, checks);
     }
 }
