@@ -49,6 +49,8 @@ pub(super) struct GuardSupervisor {
     spread_ports: Vec<ServedPorts>,
     /// The parts of the guard's setup that the kernel has refused, each with the error.
     rejected: BTreeMap<Part, String>,
+    /// Why the guard keeps more privileges than it needs.
+    unconfined: Option<String>,
     /// The addresses that a reload has removed or moved to another interface. The next guard
     /// removes them from their old place.
     former_addresses: BTreeSet<IpAddr>,
@@ -117,6 +119,7 @@ impl GuardSupervisor {
             shared_ports: shared_ports(config),
             served_ports: config.served_ports(),
             spread_ports: config.spread_ports(),
+            unconfined: None,
             rejected: BTreeMap::new(),
             former_addresses: BTreeSet::new(),
             foreign_addresses: BTreeMap::new(),
@@ -169,6 +172,7 @@ impl GuardSupervisor {
             sealer: self.new_sealer(core),
         };
         (self.nodes, self.members_revision, self.has_forwarder) = Default::default();
+        self.unconfined = None;
         self.rejected.clear();
         Ok(self.guard.insert(Guard::start(
             Arc::clone(&self.launcher),
@@ -367,6 +371,7 @@ impl GuardSupervisor {
                 .emit();
                 self.rejected.insert(part, reason);
             }
+            Report::Unconfined(error) => self.unconfined = Some(error),
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
             Report::LocalConnections(counts) => self.local_connections = counts,
             Report::Vip(..)
@@ -495,7 +500,14 @@ impl GuardSupervisor {
             part: *part,
             error: error.clone(),
         });
-        refusals.chain(no_draining)
+        let unconfined = self
+            .unconfined
+            .clone()
+            .map(|error| Problem::ProcessUnconfined {
+                process: "guard".into(),
+                error,
+            });
+        refusals.chain(no_draining).chain(unconfined)
     }
 
     fn record_former_addresses(&mut self, before: &BTreeSet<(IpAddr, String)>) {

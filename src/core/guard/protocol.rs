@@ -206,6 +206,8 @@ pub enum Report {
     DroppingChains(Vec<String>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.
     Rejected(Part, Option<String>),
+    /// Why the guard keeps more privileges than it needs.
+    Unconfined(String),
     /// A heartbeat: the guard works, but is busy or waits for the kernel.
     Waiting,
     /// The kernel refused something.

@@ -460,6 +460,14 @@ impl Forwarding {
                 .map(|Missing { reason, hint }| Problem::ForwardingMissing {
                     failure: Failure::new(reason, hint),
                 });
+        let unconfined = self
+            .state
+            .unconfined
+            .clone()
+            .map(|error| Problem::ProcessUnconfined {
+                process: "forwarder".into(),
+                error,
+            });
         let overridden = self
             .state
             .overridden
@@ -500,6 +508,7 @@ impl Forwarding {
             });
         missing
             .chain(obstructed)
+            .chain(unconfined)
             .chain(overridden)
             .chain(on_nodes)
             .chain(crowded)

@@ -32,7 +32,12 @@ const LONG_SLEEP: Duration = Duration::from_millis(100);
 const BACKLOG_PER_ROUND: usize = 1000;
 
 /// Runs the process until the daemon closes `socket`.
-pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Result<()> {
+pub(super) fn main(
+    socket: OwnedFd,
+    scope: Scope,
+    launcher: Channel,
+    unconfined: Option<String>,
+) -> io::Result<()> {
     let process = ForwarderProcess {
         channel: Channel::new(socket),
         launcher,
@@ -41,7 +46,7 @@ pub(super) fn main(socket: OwnedFd, scope: Scope, launcher: Channel) -> io::Resu
         conntrack: Conntrack::open()?,
         rules: Rules::open()?,
         reconciler: Reconciler::new(Instant::now()),
-        reporter: Reporter::new(Instant::now()),
+        reporter: Reporter::new(unconfined, Instant::now()),
         is_stopped: false,
     };
     process.run()

@@ -115,6 +115,8 @@ pub enum ForwarderReport {
 pub struct ForwarderState {
     /// Why the kernel does not forward; `None` if it does.
     pub missing: Option<Missing>,
+    /// Why the forwarder keeps more privileges than it needs.
+    pub unconfined: Option<String>,
     /// A frontend with connections that a NAT rule of another program has translated.
     pub overridden: Option<SocketAddr>,
     /// The state of the bulk syncs between this node and its peers.

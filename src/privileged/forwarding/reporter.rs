@@ -17,6 +17,7 @@ const FIREWALL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What the forwarder has last reported to the daemon, and when the next reports are due.
 pub(super) struct Reporter {
+    unconfined: Option<String>,
     /// The last [`ForwarderReport::Firewall`].
     firewall: Option<Vec<DroppingChain>>,
     read_firewall_at: Instant,
@@ -25,8 +26,9 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(unconfined: Option<String>, now: Instant) -> Self {
         Self {
+            unconfined,
             firewall: None,
             read_firewall_at: now,
             last_state: None,
@@ -51,6 +53,7 @@ impl Reporter {
         }
         let state = ForwarderState {
             missing: missing.cloned(),
+            unconfined: self.unconfined.clone(),
             overridden,
             transfers: replica.bulk_syncs(now),
             delay: replica.delay(now),
@@ -112,7 +115,7 @@ mod tests {
     fn a_change_for_the_election_is_reported_at_once_and_new_numbers_later() {
         let now = Instant::now();
         let last = ForwarderState::default();
-        let mut reporter = Reporter::new(now);
+        let mut reporter = Reporter::new(None, now);
         assert!(reporter.is_due(&last, now));
         reporter.last_state = Some((last.clone(), now));
         let mut synced = last.clone();

@@ -82,8 +82,8 @@ pub fn main() -> ExitCode {
     let _ = clock::set_realtime_priority(clock::GUARD_PRIORITY);
     let _ = clock::lock_memory();
     let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW;
-    run_as(Role::Guard, capabilities, |socket, scope, _| {
-        process::main(socket, scope)
+    run_as(Role::Guard, capabilities, |socket, scope, _, unconfined| {
+        process::main(socket, scope, unconfined)
     })
 }
 

@@ -312,8 +312,8 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
 }
 
 /// Runs the guard or the forwarder with these `capabilities`. The launcher sends its user, the
-/// daemon's socket and its scope on standard input. `run` gets that socket, the scope, and the
-/// channel on which further scopes arrive.
+/// daemon's socket and its scope on standard input. `run` gets that socket, the scope, the channel on
+/// which further scopes arrive, and the error if the process could not be confined.
 ///
 /// The process ignores the signals that are sent to its whole group, because the daemon first has
 /// to hand its VIPs over, and then closes the channel. That includes `SIGABRT`, which systemd's
@@ -322,7 +322,7 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
 pub(crate) fn run_as(
     role: Role,
     capabilities: CapabilitySet,
-    run: impl FnOnce(OwnedFd, Scope, Channel) -> io::Result<()>,
+    run: impl FnOnce(OwnedFd, Scope, Channel, Option<String>) -> io::Result<()>,
 ) -> ExitCode {
     ignore(&[
         libc::SIGABRT,
@@ -337,17 +337,13 @@ pub(crate) fn run_as(
         let Received::Messages(mut ids, Some(socket)) = launcher.receive()? else {
             return Err(io::Error::other("it has no connection to a daemon"));
         };
-        if let Err(error) = privileges::confine(ids.pop().flatten(), capabilities) {
-            log::warn(format!(
-                "the {} keeps more privileges than it needs: {error}",
-                role.command()
-            ));
-        }
+        let confined = privileges::confine(ids.pop().flatten(), capabilities);
+        let unconfined = confined.err().map(|error| error.to_string());
         let mut scope = Scope::default();
         scope.update(&mut launcher)?;
         // Give `run` only a copy of the socket. The daemon takes its closing as the end of this
         // process, so it has to outlast everything that `run` has opened.
-        run(socket.try_clone()?, scope, launcher)
+        run(socket.try_clone()?, scope, launcher, unconfined)
     };
     let outcome = start()
         .map_err(|error| log::error(format!("the {} process failed: {error}", role.command())));

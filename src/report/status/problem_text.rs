@@ -357,6 +357,11 @@ impl Problem {
                 format!("the kernel of `{node}` does not forward connections: {message}"),
                 hint.as_deref().unwrap_or_default(),
             ),
+            Self::ProcessUnconfined { process, error } => of_node(
+                process,
+                format!("the {process} of `{node}` keeps more privileges than it needs: {error}"),
+                "a start as root needs CAP_SETUID and CAP_SETGID, and the kernel needs seccomp; correct the unit or the container, and restart chinthe",
+            ),
             Self::KernelRefuses { part, error } => {
                 let hint = match part {
                     Part::Routes => {

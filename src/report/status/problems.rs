@@ -358,6 +358,8 @@ problems! {
         "A backend of a service with `forward = \"kernel\"` has 40,000 connections through one VIP. The kernel may find no source port for new ones.";
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
         "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
+    ProcessUnconfined(process: String, error: String) "process_unconfined" Degraded Node after 0 s:
+        "The guard or the forwarder of a node could not change its user, drop capabilities, or install its seccomp filter.";
     KernelRefuses(part: Part, error: String) "kernel_refuses" Degraded Node after 1 s:
         "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, or the rules for `share_port` or `active = \"all\"`.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:

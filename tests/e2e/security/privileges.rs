@@ -3,19 +3,23 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, chown, symlink};
+use std::os::unix::process::CommandExt;
 use std::time::Instant;
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
+use crate::support::problems::await_listed;
 use crate::support::program::Program;
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
     test_fn!(the_forwarder_can_only_administer_the_network),
+    test_fn!(the_status_names_each_process_that_could_not_be_confined),
     test_fn!(no_process_of_the_same_user_opens_the_daemons_memory),
     test_fn!(a_reload_reads_files_and_opens_ports_that_only_root_may),
     test_fn!(root_follows_no_link_of_the_daemons_user),
@@ -89,6 +93,35 @@ fn assert_confined(process: Pid) -> Outcome {
                 .all(|ids| !ids.split('\t').any(|id| id == "0")),
             "it is root"
         );
+    }
+    Ok(())
+}
+
+#[allow(unsafe_code)]
+fn the_status_names_each_process_that_could_not_be_confined(sandbox: Sandbox) -> Outcome {
+    if sandbox.user_namespace() {
+        println!("skipped: in a user namespace no process changes its user");
+        return Ok(());
+    }
+    let builder = scene::default_cluster(sandbox).config(ConfigSource::Kernel);
+    let lab = builder.without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    fs::write(
+        ha1.config(),
+        format!("user = 'root'\n{}", fs::read_to_string(ha1.config())?),
+    )?;
+    ha1.start_with(|command| {
+        command
+            .args(["run", "--node", "ha1", "--config"])
+            .arg(ha1.config());
+        // SAFETY: between fork and exec there is one prctl(2) call, and nothing is allocated or
+        // locked.
+        unsafe {
+            command.pre_exec(|| Ok(remove_capability_from_bounding_set(CapabilitySet::SETUID)?))
+        };
+    })?;
+    for process in ["the guard", "the forwarder"] {
+        await_listed(&lab, "ha1", "process_unconfined", &[process])?;
     }
     Ok(())
 }

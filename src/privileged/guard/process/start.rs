@@ -20,14 +20,14 @@ use crate::launcher::scope::{OUT_OF_SCOPE, Scope};
 use chinthe_core::guard::{Guard, Part, Report};
 
 /// Runs the guard process until the daemon closes `socket`.
-pub(crate) fn main(socket: OwnedFd, scope: Scope) -> io::Result<()> {
+pub(crate) fn main(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?
-        .block_on(run(socket, scope))
+        .block_on(run(socket, scope, unconfined))
 }
 
-async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
+async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::Result<()> {
     let reporter = Reporter(Rc::new(Channel::new(socket.try_clone()?)));
     let mut orders = async_socket(Channel::new(socket))?;
     let Some((config, spare_owner)) = receive_config(&mut orders).await? else {
@@ -43,6 +43,9 @@ async fn run(socket: OwnedFd, scope: Scope) -> io::Result<()> {
         return Ok(());
     }
     drop(scope);
+    if let Some(error) = unconfined {
+        reporter.add(&Report::Unconfined(error));
+    }
     let (kernel, changes) = Kernel::open()?;
     let mut tables = Tables::open(config.instance, spare_owner);
     let ports = &config.shared_ports;
