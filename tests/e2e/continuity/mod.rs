@@ -10,6 +10,7 @@ mod idle_connections;
 mod kernel_forwarding;
 mod local_programs;
 mod real_programs;
+mod states;
 mod waiting_clients;
 
 use crate::support::harness::Test;
@@ -24,5 +25,6 @@ pub(crate) const TESTS: &[&[Test]] = &[
     idle_connections::TESTS,
     local_programs::TESTS,
     real_programs::TESTS,
+    states::TESTS,
     waiting_clients::TESTS,
 ];
