@@ -106,6 +106,8 @@ pub enum Input {
     ResetConfirmed { vip: VipId, reset: Reset },
     /// The guard has listed some of this node's connections, for the other members.
     ConnectionsListed(ConnectionList),
+    /// See [`VipReport::Hidden`].
+    Hidden { vip: VipId },
     /// The kernel refuses what a VIP needs to drain, so its open connections have ended.
     NotDraining { vip: VipId },
     /// Whether the kernel refuses the rules that pass packets to other nodes.
@@ -200,6 +202,7 @@ impl Input {
                 | Self::Addition { .. }
                 | Self::ConnectionsCounted { .. }
                 | Self::ResetConfirmed { .. }
+                | Self::Hidden { .. }
                 | Self::ConnectionsListed(_)
                 | Self::Received { .. }
                 | Self::HealthChecked { .. }

@@ -212,6 +212,7 @@ impl Core {
                     effects.push(Output::Send { to, message });
                 }
             }
+            Input::Hidden { vip } => self.with_vip(vip, now, |vip, _| vip.resets.record_gap()),
             Input::NotDraining { vip } => self.with_vip(vip, now, VipInstance::record_refusal),
             Input::RingRefused(is_refused) => {
                 for vip in &mut self.vips {

@@ -202,6 +202,7 @@ impl Supervisor {
             VipReport::Neighbour { address } => Input::Neighbour { vip, address },
             VipReport::Gateway(answers) => Input::Gateway { vip, answers },
             VipReport::Reached(reached) => Input::Reached { vip, reached },
+            VipReport::Hidden => Input::Hidden { vip },
             VipReport::NotDraining => Input::NotDraining { vip },
             VipReport::Connections(reset, _) => Input::ResetConfirmed { vip, reset },
             VipReport::Announced { .. } => return None,

@@ -382,6 +382,12 @@ impl Guard {
                     {
                         self.report(vip, report);
                     }
+                    if self.vips[vip].is_hidden {
+                        if now >= self.vips[vip].hidden_until {
+                            self.report(vip, VipReport::Hidden);
+                        }
+                        self.vips[vip].hidden_until = leased_until;
+                    }
                 }
             }
             GuardEvent::RingRulesRefused => {
@@ -898,6 +904,7 @@ impl Guard {
     fn release(&mut self, released: &BTreeMap<usize, bool>, now: Time) {
         for (at, drain) in released {
             let vip = &mut self.vips[*at];
+            vip.hidden_until = Time::ZERO;
             if vip.hold.is_some() || vip.is_hidden {
                 vip.left_at = Some(now);
             }

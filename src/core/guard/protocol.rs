@@ -271,6 +271,9 @@ pub enum VipReport {
     },
     /// The addresses are removed, as ordered.
     Released,
+    /// The kernel has the hidden addresses, and may have lacked them before: they are new, or their
+    /// lease was not renewed in time.
+    Hidden,
     /// The VIP should have drained, but the kernel does not allow it. Its open connections have
     /// ended.
     NotDraining,

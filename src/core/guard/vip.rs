@@ -59,6 +59,8 @@ pub struct GuardedVip {
     /// This node has connections of the VIP without holding it: the kernel has the addresses on the
     /// loopback interface.
     pub is_hidden: bool,
+    /// Until when the kernel surely keeps the hidden addresses. Zero before their first renewal.
+    pub(super) hidden_until: Time,
     /// When this node released the VIP or ended its draining, as long as packets for it can still
     /// arrive.
     pub(super) left_at: Option<Time>,
@@ -93,6 +95,7 @@ impl GuardedVip {
             hold: hold.map(|hold| Hold::inherit(hold, leased_until, now)),
             ended_term: None,
             is_hidden: is_hidden && hold.is_none() && !config.is_owner,
+            hidden_until: Time::ZERO,
             left_at: None,
             lingers_until: None,
             ring,

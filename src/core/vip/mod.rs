@@ -329,6 +329,7 @@ impl VipInstance {
                 ElectionAction::Transition(transition) => {
                     if transition.to == VipState::Active {
                         self.candidate.begin_hold();
+                        self.resets.record_gap();
                         self.presence = Presence::Holding;
                         self.released = None;
                     } else if transition.from == VipState::Active {

@@ -85,6 +85,12 @@ impl Resets {
         self.ordered_at = None;
     }
 
+    /// Records that the kernel may have lacked the addresses for a while. Clients on this node may
+    /// have connected to another node meanwhile.
+    pub(crate) fn record_gap(&mut self) {
+        self.confirmed.stranded = false;
+    }
+
     pub(crate) fn record_confirmation(&mut self, reset: Reset) {
         self.confirmed |= reset & self.wanted.programs;
     }
