@@ -29,7 +29,7 @@ impl Ring {
 }
 
 /// How the holder spreads a VIP's new connections over the nodes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Shares {
     /// With `active = "all"`: the nodes that get equal shares of the new connections, sorted. Empty
     /// if a router spreads the connections instead.

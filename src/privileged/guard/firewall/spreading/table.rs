@@ -52,6 +52,15 @@ pub(super) struct SpreadVip {
     pub(super) interface: Link,
 }
 
+impl SpreadVip {
+    fn addresses_of(&self, version: Version) -> impl Iterator<Item = IpAddr> {
+        self.addresses
+            .iter()
+            .copied()
+            .filter(move |address| version.has(*address))
+    }
+}
+
 /// The interface of a VIP.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Link {
@@ -74,7 +83,16 @@ pub(super) fn table(
         name,
         "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
-    add_vips(&mut batch, vips, lifetime);
+    for version in Version::ALL {
+        let elements = version.elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
+        batch.add_expiring_set(
+            &version.named("vips"),
+            version.address,
+            None,
+            elements,
+            lifetime,
+        );
+    }
     if !ports.is_empty() {
         batch.add_fixed_set(
             "nodes",
@@ -101,16 +119,12 @@ pub(super) fn table(
             "packets for a VIP, on its interface",
         );
         for version in Version::ALL {
-            if vips
-                .iter()
-                .flat_map(|vip| &vip.addresses)
-                .any(|address| version.has(*address))
-            {
-                if !ports.is_empty() {
-                    add_spreading(&mut batch, &ingress, version, link, &vips, ports);
-                }
-                add_check(&mut batch, &ingress, version, link, &vips);
+            let all = vips.iter().flat_map(|vip| vip.addresses_of(version));
+            let addresses: Vec<_> = all.collect();
+            if !addresses.is_empty() && !ports.is_empty() {
+                add_spreading(&mut batch, &ingress, version, link, &vips, ports);
             }
+            add_check(&mut batch, &ingress, version, link, &addresses);
         }
     }
     batch
@@ -120,19 +134,6 @@ pub(super) fn table(
 /// for each IP version.
 pub(super) fn dump_reached(name: &TableName) -> [Vec<u8>; 2] {
     Version::ALL.map(|version| dump_elements(FAMILY, name, &version.named("reached")))
-}
-
-fn add_vips(batch: &mut Batch, vips: &[SpreadVip], lifetime: Duration) {
-    for version in Version::ALL {
-        let elements = version.elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
-        batch.add_expiring_set(
-            &version.named("vips"),
-            version.address,
-            None,
-            elements,
-            lifetime,
-        );
-    }
 }
 
 /// A rule that matches Ethernet frames of an IP version. It tests the interface type because nft(8)
@@ -152,19 +153,13 @@ fn add_spreading(
 ) {
     // Group the VIPs that have the same shares, so that they need only one rule. Usually that is
     // all of them.
-    let mut groups: Vec<(&Shares, Vec<IpAddr>)> = Vec::new();
+    let mut groups = BTreeMap::<&Shares, Vec<IpAddr>>::new();
     for vip in vips
         .iter()
         .filter(|vip| vip.shares.nodes.iter().any(|mac| *mac != link.mac))
     {
-        let addresses = vip
-            .addresses
-            .iter()
-            .copied()
-            .filter(|address| version.has(*address));
-        match groups.iter_mut().find(|(shares, _)| **shares == vip.shares) {
-            Some((_, known)) => known.extend(addresses),
-            None => groups.push((&vip.shares, addresses.collect())),
+        for address in vip.addresses_of(version) {
+            groups.entry(&vip.shares).or_default().push(address);
         }
     }
     let by_port = version.named(&format!("{ingress}_ports"));
@@ -173,11 +168,7 @@ fn add_spreading(
         &by_hash,
         "a hash of the client's address and port selects a node's MAC address",
     );
-    for (number, (shares, addresses)) in groups
-        .iter()
-        .enumerate()
-        .filter(|(_, (_, all))| !all.is_empty())
-    {
+    for (number, (shares, addresses)) in groups.iter().enumerate() {
         let set = format!("{by_hash}_{number}");
         batch.add_fixed_set(
             &set,
@@ -255,12 +246,13 @@ fn of_transport(rule: Rule, version: Version, transport: Transport) -> Rule {
     )
 }
 
-fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vips: &[&SpreadVip]) {
-    let addresses = vips
-        .iter()
-        .flat_map(|vip| &vip.addresses)
-        .filter(|address| version.has(**address));
-    let addresses: Vec<IpAddr> = addresses.copied().collect();
+fn add_check(
+    batch: &mut Batch,
+    ingress: &str,
+    version: Version,
+    link: &Link,
+    addresses: &[IpAddr],
+) {
     let Some(foreign) = addresses
         .first()
         .map(|vip| octets(spread_check::foreign_address(*vip)))
@@ -305,7 +297,7 @@ fn add_check(batch: &mut Batch, ingress: &str, version: Version, link: &Link, vi
     let back = swapped
         .load(Header::Link, 6, 6, 0)
         .store(Header::Link, 0, 6);
-    let rule = send(batch, back, version, link, &addresses);
+    let rule = send(batch, back, version, link, addresses);
     batch.add_rule(
         ingress,
         &rule.because("spread check: send it back with swapped addresses"),
