@@ -123,6 +123,21 @@ fn the_vips_of_a_group_cannot_have_different_rules() {
 }
 
 #[test]
+fn only_a_holder_that_spreads_can_do_so_by_source() {
+    let text = |lines| {
+        with(
+            "interface = \"eth1\"",
+            &format!("spread_by = 'source'\n{lines}"),
+        )
+    };
+    assert_eq!(lints(&text("active = 'all'")), "");
+    assert!(lints(&text("")).contains("`spread_by` has no effect"));
+    assert!(
+        errors(&text("active = 'all'\nannounce = 'route'")).contains("the router's multipath hash")
+    );
+}
+
+#[test]
 fn the_example_file_is_generated_from_the_table_of_options() {
     let committed = include_str!("../config/example.toml");
     if committed != example() {

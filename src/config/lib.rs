@@ -79,7 +79,7 @@ pub use values::{
 };
 pub use vips::{Notify, Track, Vip, VipAddress};
 pub use vrrp::Vrrp;
-pub use words::{Active, Announce, Facility, MysqlLogin};
+pub use words::{Active, Announce, Facility, MysqlLogin, SpreadBy};
 
 /// The priority of the node whose own address the VIP is (VRRP's address owner).
 pub const ADDRESS_OWNER: u8 = 255;

@@ -17,7 +17,7 @@ use super::ports::Ports;
 use super::routes::Destination;
 use super::words::{
     Active, Announce, CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn,
-    QuorumKind, VrrpMode, Word,
+    QuorumKind, SpreadBy, VrrpMode, Word,
 };
 use super::{
     Access, Balance, ConnectionLog, Detail, Endpoint, Family, Forward, PerNode, ProxyHeader,
@@ -379,6 +379,8 @@ settings! {
         "The network interface that gets the address: one name for all nodes, or one per node: { ha1 = \"eth1\", ha2 = \"ens3\" }. Default: the interface that has an address in the subnet of the first virtual IP address.";
     VIP_ACTIVE: Active = "vip.active", Kind::Word(Active::WORDS, &[]), Default("\"holder\""), Reload,
         "Which nodes serve clients. holder (active/passive): the node that holds the virtual IP. all (active/active): each node that could hold it gets an equal share of the new connections to services and to `local_ports`.";
+    VIP_SPREAD_BY: SpreadBy = "vip.spread_by", Kind::Word(SpreadBy::WORDS, &[]), Default("\"connection\""), Reload,
+        "What selects the node with `active = \"all\"`. connection: the client's address and port. source: its address alone, so that one node sees all connections of a client.";
     VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS, &[]), Default("\"arp\""), Reload,
         "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: a node that serves it has it on the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::file::Section;
 use super::options as key;
 use super::report::{Findings, shown};
-use super::{Active, Announce, Config, Forward, Service, Transport, Vip};
+use super::{Active, Announce, Config, Forward, Service, SpreadBy, Transport, Vip};
 
 /// The interface that has the VIPs with `announce = "route"`. It is a tunnel between the nodes.
 pub const TUNNEL: &str = "chinthe0";
@@ -88,6 +88,7 @@ pub(super) fn resolve_spreading(
 ) {
     let is_too_many = spread_ports(vips, services).len() > MAX_SPREAD_PORTS;
     for (vip, section) in vips.iter_mut().zip(file.sections(key::VIP)) {
+        check_spread_by(vip, section, findings);
         let (option, span) = match (vip.active, vip.announce) {
             (Active::Holder, Announce::Arp) => continue,
             (Active::All, _) => ("`active = \"all\"`", section.span_of(key::VIP_ACTIVE)),
@@ -149,5 +150,18 @@ pub(super) fn resolve_spreading(
             );
         }
         vip.checks_spreading = has_local_ports || own.iter().any(|service| service.path_check);
+    }
+}
+
+fn check_spread_by(vip: &Vip, section: &Section, findings: &mut Findings<'_>) {
+    let span = section.span_of(key::VIP_SPREAD_BY);
+    match (vip.spread_by, vip.announce, vip.active) {
+        (SpreadBy::Connection, ..) | (_, Announce::Arp, Active::All) => {}
+        (SpreadBy::Source, Announce::Route, _) => findings.problem(&span,
+            "`announce = \"route\"` excludes `spread_by = \"source\"`: the router chooses the node",
+            "remove it, and leave the ports out of the router's multipath hash; on Linux: `fib_multipath_hash_policy = 0`"),
+        (SpreadBy::Source, Announce::Arp, Active::Holder) => findings.lint(&span,
+            "`spread_by` has no effect without `active = \"all\"`",
+            "remove it, or set `active = \"all\"`"),
     }
 }

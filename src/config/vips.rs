@@ -14,7 +14,7 @@ use super::resolve::Unique;
 use super::routes::{Route, not_too_many_routes, routes};
 use super::services::{enabled_services, includes};
 use super::vrrp::vrrp;
-use super::words::{Active, Announce, QuorumKind};
+use super::words::{Active, Announce, QuorumKind, SpreadBy};
 use super::{ADDRESS_OWNER, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, PerNode, TUNNEL, Vrrp};
 
 /// The largest number of `local_ports` of all VIPs together. The guard gets them in one packet.
@@ -34,6 +34,8 @@ pub struct Vip {
     pub interface: PerNode<String>,
     /// Which nodes serve clients.
     pub active: Active,
+    /// With [`Active::All`]: what selects the node of a new connection.
+    pub spread_by: SpreadBy,
     /// How clients find it.
     pub announce: Announce,
     /// With [`Active::All`]: whether a node checks that the holder's packets arrive.
@@ -128,6 +130,7 @@ impl Vip {
             local_ports: self.local_ports.iter().copied().collect(),
             drain_timeout: self.drain_timeout,
             is_all_active: self.active == Active::All,
+            spreads_by_source: self.spread_by == SpreadBy::Source,
             checks_spreading: self.checks_spreading,
             is_routed: self.announce == Announce::Route,
         }
@@ -221,6 +224,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         addresses: vip_addresses(section, findings),
         interface: interface(section, findings),
         active: section.get(key::VIP_ACTIVE),
+        spread_by: section.get(key::VIP_SPREAD_BY),
         announce: section.get(key::VIP_ANNOUNCE),
         checks_spreading: false,
         priority: section.get(key::VIP_PRIORITY),

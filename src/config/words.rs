@@ -38,6 +38,7 @@ words! {
     Detail: "full" => Full, "holder" => Holder, "aggregate" => Aggregate;
     Placement: "address" => Address, "spread" => Spread;
     Active: "holder" => Holder, "all" => All;
+    SpreadBy: "connection" => Connection, "source" => Source;
     Announce: "arp" => Arp, "route" => Route;
     ProbeMethod: "address" => Arp, "none" => Timeout;
     VrrpMode: "multicast" => Multicast, "unicast" => Unicast;
@@ -69,6 +70,15 @@ pub enum Active {
     Holder,
     /// Each node that could hold the VIP serves a share of the clients.
     All,
+}
+
+/// `vip.spread_by`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpreadBy {
+    /// A hash of the client's address and port selects the node.
+    Connection,
+    /// A hash of the client's whole address selects the node.
+    Source,
 }
 
 /// `vip.announce`

@@ -448,6 +448,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         leader: common.grouped.then(|| vip_id(0)),
         has_notify: common.has_notify,
         is_all_active: common.is_all_active,
+        spreads_by_source: false,
         checks_spreading: common.is_all_active,
         has_service: true,
         local_ports: Vec::new(),

@@ -36,6 +36,9 @@ pub struct Shares {
     pub nodes: Vec<Mac>,
     /// The number of nodes in the ring, as in [`Ring::steps`].
     pub steps: u8,
+    /// The hash leaves the client's port out: `spread_by = "source"`.
+    #[serde(default)]
+    pub is_by_source: bool,
 }
 
 impl Shares {

@@ -197,6 +197,8 @@ pub struct VipSettings {
     /// With `active = "all"`, a node gets a share of the clients only after a test has shown that
     /// the holder's packets arrive there.
     pub checks_spreading: bool,
+    /// All connections of a client go to one node: `spread_by = "source"`.
+    pub spreads_by_source: bool,
     /// A routing daemon announces the VIP: `announce = "route"`.
     pub is_routed: bool,
 }

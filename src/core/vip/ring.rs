@@ -184,6 +184,7 @@ impl RingView {
             shares.nodes.extend(macs.filter(|_| !vip.is_routed));
             shares.nodes.sort_unstable();
             shares.steps = ring.steps;
+            shares.is_by_source = vip.spreads_by_source;
         }
         let peer = peer(vip, role, holder, context);
         if peer != self.peer {

@@ -58,6 +58,7 @@ impl TestNode {
             has_notify: false,
             drain_timeout: Duration::from_secs(3600),
             is_all_active: false,
+            spreads_by_source: false,
             checks_spreading: false,
             has_service: true,
             local_ports: Vec::new(),

@@ -1240,6 +1240,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "vip.local_ports",
     "vip.notify_timeout",
     "vip.active",
+    "vip.spread_by",
     "vip.announce",
     "vip.placement",
     "vip.preempt_damping",

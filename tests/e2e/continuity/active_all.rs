@@ -1,8 +1,9 @@
 //! VIPs with `active = "all"` or `announce = "route"`: on one segment, and behind a BGP router.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV6};
@@ -28,6 +29,8 @@ pub(super) const TESTS: &[Test] = &[
         .rewrites_packets()
         .heavy(),
     test_fn!(syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall)
+        .rewrites_packets(),
+    test_fn!(by_source_each_client_has_one_node_and_the_change_ends_no_connection)
         .rewrites_packets(),
     test_fn!(a_node_that_clients_would_not_reach_gets_no_share).rewrites_packets(),
     test_fn!(status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip)
@@ -152,6 +155,79 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
         "{survivors:?}, the node had {lost}"
     );
     Ok(())
+}
+
+fn by_source_each_client_has_one_node_and_the_change_ends_no_connection(
+    sandbox: Sandbox,
+) -> Outcome {
+    const CONNECTIONS: usize = 6;
+    let Some(cluster) = Cluster::start(sandbox, None)? else {
+        return Ok(());
+    };
+    let mut open = cluster.connect(30)?;
+    for node in cluster.lab.nodes() {
+        change(
+            node,
+            &config(
+                3,
+                cluster.vip,
+                false,
+                "active = 'all'\nspread_by = 'source'",
+            ),
+        )?;
+        echo(&open)?;
+    }
+    cluster.await_well()?;
+    // A path check is a connection, too, so count the bytes.
+    let received = || {
+        let of_node = |node| scene::sum(node, "chinthe_service_bytes_total", &[]);
+        cluster
+            .lab
+            .nodes()
+            .iter()
+            .map(of_node)
+            .collect::<Result<Vec<_>, _>>()
+    };
+    let machine = cluster.lab.machine("web2")?;
+    for target in cluster.targets(ECHO_PORT) {
+        let mut used = BTreeSet::new();
+        // The addresses differ only in their last byte.
+        for host in 200..216 {
+            let (source, prefix): (IpAddr, _) = if target.is_ipv4() {
+                ([192, 168, 56, host].into(), 24)
+            } else {
+                ([0xfd56, 0, 0, 0, 0, 0, 0, u16::from(host)].into(), 64)
+            };
+            machine.add_address(source, prefix)?;
+            let connect = |kind| {
+                machine.namespace().within(|| {
+                    let socket = Socket::new(Domain::for_address(target), kind, None)?;
+                    socket.bind(&SocketAddr::new(source, 0).into())?;
+                    socket.connect_timeout(&target.into(), WAIT_TIMEOUT)?;
+                    socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+                    Ok(socket)
+                })
+            };
+            let before = received()?;
+            for _ in 0..CONNECTIONS {
+                let stream = [TcpStream::from(connect(Type::STREAM)?)];
+                echo(&stream)?;
+                open.extend(stream);
+                let socket = UdpSocket::from(connect(Type::DGRAM)?);
+                socket.send(b"hello")?;
+                assert_eq!(socket.recv(&mut [0; 16])?, 5);
+            }
+            let after = received()?;
+            let nodes: Vec<_> = (0..3).filter(|node| after[*node] > before[*node]).collect();
+            assert_eq!(nodes.len(), 1, "{source}: {before:?}, {after:?}");
+            used.extend(nodes);
+        }
+        assert!(used.len() > 1, "one node has all clients of {target}");
+    }
+    for node in cluster.lab.nodes() {
+        change(node, &config(3, cluster.vip, false, "active = 'all'"))?;
+    }
+    echo(&open)
 }
 
 fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall(

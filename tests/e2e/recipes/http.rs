@@ -87,8 +87,13 @@ fn test(sandbox: Sandbox, program: &str, file: &str, options: &str) -> Outcome {
         node.start()?;
     }
     await_well(&lab)?;
+    // One address would reach only one node.
+    for host in 200..208 {
+        lab.machine("client")?
+            .add_address([192, 168, 56, host], 24)?;
+    }
     let curl = format!(
-        "curl -fsS --cacert {} --resolve www.example.test:443:192.168.56.69 https://www.example.test/",
+        "curl -fsS --interface 192.168.56.$((200 + NUMBER % 8)) --cacert {} --resolve www.example.test:443:192.168.56.69 https://www.example.test/",
         pem.display()
     );
     let client = Client::start(&lab, "HTTPS", &curl)?;

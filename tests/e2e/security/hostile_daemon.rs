@@ -500,6 +500,7 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
             Shares {
                 nodes: vec![mac],
                 steps: u8::MAX,
+                is_by_source: true,
             },
         ));
         orders.push(Order::Vip(id, VipOrder::SetPeer(Some(mac))));

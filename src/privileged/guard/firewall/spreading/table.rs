@@ -1,9 +1,10 @@
 //! The rules with which a node spreads the packets of a VIP with `active = "all"`: it changes their
 //! MAC addresses.
 //!
-//! A hash of the client's address and port selects a bucket, and each bucket belongs to a node. All
-//! nodes have the same buckets and the rules, so a takeover changes nothing here. A packet that was
-//! spread has a TTL of the [ring](crate::guard::firewall::ring), and no node spreads it again.
+//! A hash of the client's address and port, or with `spread_by = "source"` of its address alone,
+//! selects a bucket, and each bucket belongs to a node. All nodes have the same buckets and the
+//! rules, so a takeover changes nothing here. A packet that was spread has a TTL of the
+//! [ring](crate::guard::firewall::ring), and no node spreads it again.
 //!
 //! Any sender can choose such a TTL, so it counts only in a frame from a node's MAC address. From
 //! another sender the packet is spread, but keeps its TTL. A new TTL would let a packet circle
@@ -166,7 +167,7 @@ fn add_spreading(
     let by_hash = version.named(&format!("{ingress}_nodes"));
     batch.add_chain(
         &by_hash,
-        "a hash of the client's address and port selects a node's MAC address",
+        "a hash of the client selects a node's MAC address",
     );
     for (number, (shares, addresses)) in groups.iter().enumerate() {
         let set = format!("{by_hash}_{number}");
@@ -197,9 +198,14 @@ fn add_spreading(
             .map(|(bucket, mac)| pair(&bucket.to_ne_bytes(), &mac.0))
             .collect();
         let nodes = batch.add_anonymous_map(Key::Number, (TYPE_MAC, 6), &others);
-        let client = version.source_and_port(version.destination(frame(version)).in_set(&set), 0);
+        let to_vip = version.destination(frame(version)).in_set(&set);
+        let (client, length) = if shares.is_by_source {
+            (version.source(to_vip), version.address.1)
+        } else {
+            (version.source_and_port(to_vip, 0), version.address.1 + 4)
+        };
         let node = client
-            .hash(version.address.1 + 4, buckets.len() as u32, SEED)
+            .hash(length, buckets.len() as u32, SEED)
             .look_up_in(nodes, 0);
         batch.add_rule(&by_hash, &node.store(Header::Link, 0, 6).jump(&to_node));
     }
