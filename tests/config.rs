@@ -108,6 +108,28 @@ fn a_disabled_service_is_validated_but_takes_no_port_and_no_part_in_an_election(
 }
 
 #[test]
+fn a_check_of_a_local_port_needs_a_weight_unless_it_tests_a_role() {
+    for (check, weight, has_warning) in [
+        ("port = 443", "0", true),
+        ("port = 443", "-10", false),
+        ("port = 179", "0", false),
+        ("port = 443\npasses_on = 'one'", "0", false),
+        ("port = 443\naddress = '192.0.2.1'", "0", false),
+    ] {
+        let text = with(
+            "command = [\"/bin/true\"]",
+            &format!("type = 'tcp'\n{check}"),
+        );
+        let text = text.replace("-10 }]", &format!("{weight} }}]\nlocal_ports = [443]"));
+        assert_eq!(
+            lints(&text).contains("has no weight"),
+            has_warning,
+            "{check}, {weight}"
+        );
+    }
+}
+
+#[test]
 fn the_vips_of_a_group_cannot_have_different_rules() {
     let first = with("[[vip]]", "[[vip]]\ngroup = 'g'");
     let text = |line| {

@@ -229,7 +229,8 @@ fn local_program_lines(listeners: &[SocketAddr]) -> Result<Vec<String>, Failure>
         format!("track = [{}]", tracks.join(", ")),
         "# When the virtual IP moves, the program's connections get a reset, so that only one node serves.".into(),
         "# With this line they continue on the old node. That is right for a proxy or a web server, and".into(),
-        "# wrong for a database or a message broker.".into(),
+        "# wrong for a database or a message broker. With it, add `weight = 10` to each entry of `track`:".into(),
+        "# otherwise an overload that fails the checks on all nodes leaves no holder.".into(),
         format!("# local_ports = {ports:?}"),
     ];
     for address in listeners {

@@ -31,6 +31,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
     lint_quorum(cluster, config, findings);
     for (vip, section) in config.vips.iter().zip(file.sections(key::VIP)) {
         lint_vip(vip, section, config, findings);
+        lint_checks_of_local_ports(vip, section, config, findings);
     }
     for (service, section) in config.services.iter().zip(enabled_services(file)) {
         if service.backends.is_empty() {
@@ -131,6 +132,39 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 message,
                 "check the program on this node, for example at 127.0.0.1",
             );
+        }
+    }
+}
+
+/// An overload fails the check of a proxy on all nodes at once. A check of a role keeps the weight
+/// 0, because only one node may serve.
+fn lint_checks_of_local_ports(
+    vip: &Vip,
+    section: &Section,
+    config: &Config,
+    findings: &mut Findings<'_>,
+) {
+    for check in &config.checks {
+        let CheckKind::Server(server) = &check.kind else {
+            continue;
+        };
+        let is_local = server.address.is_none_or(|ip| ip.is_loopback())
+            && server
+                .port
+                .is_some_and(|port| vip.local_ports.contains(&port));
+        let tests_role = check.passes_on_one || server.tests_role;
+        let is_required = |track: &Track| {
+            track.what == Tracked::Check(check.id) && track.weight == 0 && !track.reverse
+        };
+        if is_local && !tests_role && vip.track.iter().any(is_required) {
+            let message = format!(
+                "check {} of a port in `local_ports` has no weight: if an overload fails it on all nodes, none holds VIP {}",
+                shown(&check.name),
+                shown(&vip.name)
+            );
+            let hint =
+                "add a `weight` that is larger than the difference between the nodes' priorities";
+            findings.lint(&section.span_of(key::VIP_TRACK), message, hint);
         }
     }
 }
