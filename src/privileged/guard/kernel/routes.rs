@@ -9,8 +9,8 @@
 //! route gets two rules:
 //!
 //! ```text
-//!   32763: from VIP to 10.0.0.0/8 lookup main suppress_prefixlength 8     the host's more specific routes still come first
-//!   32764: from VIP to 10.0.0.0/8 lookup 7780000
+//!   32761: from VIP to 10.0.0.0/8 lookup main suppress_prefixlength 8     the host's more specific routes still come first
+//!   32762: from VIP to 10.0.0.0/8 lookup 7780000
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -36,9 +36,9 @@ const ANY_INTERFACE: u32 = 0;
 /// The routing table for the routes of hidden VIPs. The tables of the
 /// [`source_routing`](super::source_routing) have the following numbers.
 const HIDDEN_TABLE: u32 = 7_780_000;
-/// The priorities of the two routing rules for each route of a hidden VIP. They come before the
-/// rules of the source routing.
-const RULE_PRIORITIES: [u32; 2] = [32_763, 32_764];
+/// The priority of the first routing rule for a route of a hidden VIP. These rules come before those
+/// of the source routing.
+const RULE_PRIORITY: u32 = 32_761;
 
 /// The routes that `vip.routes` configures, for all VIPs.
 pub(crate) struct Routes {
@@ -127,11 +127,13 @@ fn rules(route: &Route) -> [RuleMessage; 2] {
             .extend((route.prefix > 0).then_some(RuleAttribute::Destination(route.to)));
         rule
     };
-    let mut more_specific = rule(MAIN_TABLE, RULE_PRIORITIES[0]);
+    // The kernel takes a rule without a destination for a duplicate of any rule with its priority.
+    let priority = RULE_PRIORITY + if route.prefix == 0 { 2 } else { 0 };
+    let mut more_specific = rule(MAIN_TABLE, priority);
     more_specific
         .attributes
         .push(RuleAttribute::SuppressPrefixLen(route.prefix.into()));
-    [more_specific, rule(HIDDEN_TABLE, RULE_PRIORITIES[1])]
+    [more_specific, rule(HIDDEN_TABLE, priority + 1)]
 }
 
 fn message(route: &Route, interface: u32, table: u32) -> RouteMessage {
