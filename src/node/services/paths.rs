@@ -333,8 +333,14 @@ fn try_routes(core: &Core, config: &Config) -> Host {
         for ip in checked.chain(of_programs).collect::<BTreeSet<_>>() {
             let by_default_route = source_for(spread_check::foreign_address(ip));
             let has_default_route = by_default_route.is_some();
-            default_routes
-                .extend((has_default_route && vip.active == Active::All).then_some(ip.is_ipv4()));
+            // On a node that doesn't hold the VIP, the lookup misses the VIP's own routes.
+            let brings_route = vip
+                .routes
+                .iter()
+                .any(|route| route.prefix == 0 && route.to.is_ipv4() == ip.is_ipv4());
+            if vip.active == Active::All && (has_default_route || brings_route) {
+                default_routes.insert(ip.is_ipv4());
+            }
             let members = core.members().iter().map(|(_, member)| member.address());
             // The route to the VIP itself is local, so ask for the source address towards a
             // neighbouring address, the default route or another node instead.

@@ -11,6 +11,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
+    test_fn!(a_node_with_a_share_has_the_default_route_for_packets_from_the_vip).rewrites_packets(),
     test_fn!(a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one),
 ];
 
@@ -55,6 +56,42 @@ fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -
     await_move(ha1, ha2)?;
     ha2.kill9_both()?;
     await_move(ha2, ha1)
+}
+
+fn a_node_with_a_share_has_the_default_route_for_packets_from_the_vip(sandbox: Sandbox) -> Outcome {
+    let text = with(
+        &config(),
+        "routes = [",
+        "active = 'all'\nroutes = [{ to = 'default', via = '203.0.113.9' }, ",
+    );
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text(text))
+        .start()?;
+    let ha2 = lab.node("ha2")?;
+    await_routes(&lab, lab.node("ha1")?, [true; 3])?;
+    await_routes(&lab, ha2, [false; 3])?;
+    for (from, to) in [
+        ("192.168.56.69", "198.51.101.7"),
+        ("2001:db8:1::10", "2001:db8:2::7"),
+    ] {
+        lab.wait_for(&format!("a route from {from}"), WAIT_TIMEOUT, || {
+            let route = ha2
+                .machine()
+                .command("ip")
+                .args(["route", "get", to, "from", from])
+                .succeed();
+            route.is_ok_and(|route| route.contains(" via "))
+        })?;
+    }
+    // A new daemon gets its share only if it is no worse than the holder.
+    ha2.terminate()?;
+    ha2.wait_exit(WAIT_TIMEOUT)?;
+    ha2.start()?;
+    lab.wait_for("a share for ha2", WAIT_TIMEOUT, || {
+        ha2.status()
+            .is_ok_and(|status| status["vips"][0]["shares"]["ha2"].is_number())
+    })?;
+    await_none(&lab, &["ha1", "ha2"])
 }
 
 fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
