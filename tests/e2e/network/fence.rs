@@ -23,6 +23,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_snat_of_a_router_changes_no_message_between_the_nodes),
     test_fn!(a_stop_leaves_no_table),
     test_fn!(the_table_has_no_effect_after_a_crash),
+    test_fn!(the_holder_finds_a_client_on_its_second_network),
     test_fn!(another_interface_never_answers_for_the_vip),
 ];
 
@@ -293,6 +294,24 @@ fn another_interface_never_answers_for_the_vip(sandbox: Sandbox) -> Outcome {
         .wait_for("eth2 to answer, too", WAIT_TIMEOUT, || {
             scene.arp_monitor.answerers(since).len() == 2
         })?;
+    Ok(())
+}
+
+fn the_holder_finds_a_client_on_its_second_network(sandbox: Sandbox) -> Outcome {
+    let scene = fenced(sandbox)?;
+    let ha1 = scene.lab.machine("ha1")?;
+    let client = scene.lab.machine("web2")?;
+    ha1.add_second_network("eth2", [10, 5, 0, 1].into())?;
+    client.add_second_network("eth2", [10, 5, 0, 2].into())?;
+    let route = format!("route add {VIP} via 10.5.0.1");
+    client.command("ip").args(route.split(' ')).succeed()?;
+    let connect = || TcpStream::connect_timeout(&(VIP, 80).into(), WAIT_TIMEOUT);
+    let _first = client.namespace().within(connect)?;
+    // The holder would learn the client's MAC address from the client's own ARP requests.
+    let pin = "neighbour change 10.5.0.1 dev eth2 nud permanent";
+    client.command("ip").args(pin.split(' ')).succeed()?;
+    host::flush_neighbours(ha1)?;
+    client.namespace().within(connect)?;
     Ok(())
 }
 

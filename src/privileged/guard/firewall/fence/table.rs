@@ -17,7 +17,7 @@
 //!
 //! ```text
 //!   outgoing   packets from a held VIP, and ARP or ND packets that claim one, unless it is in `open`
-//!              ARP or ND packets that claim a held VIP for a MAC address other than that of its interface
+//!              ARP or ND replies that claim a held VIP for a MAC address other than that of its interface
 //!   incoming   packets to a held VIP, unless it is in `open`
 //! ```
 //!
@@ -283,7 +283,10 @@ fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
     batch.add_chain(&claims, "only with the MAC address of the VIP's interface");
     batch.add_rule(&claims, &Rule::new().jump(&packets));
     if vip.addresses.iter().any(IpAddr::is_ipv4) {
-        let for_another_mac = arp().bytes_are_not(Header::Network, 8, &vip.mac.0);
+        // A request has to pass: the kernel asks with the VIP as the sender on each interface that a
+        // packet from the VIP leaves.
+        let reply = arp().bytes_are(Header::Network, 6, &libc::ARPOP_REPLY.to_be_bytes());
+        let for_another_mac = reply.bytes_are_not(Header::Network, 8, &vip.mac.0);
         batch.add_rule(&claims, &if_held(for_another_mac).drop());
     }
     if vip.addresses.iter().any(IpAddr::is_ipv6) {
