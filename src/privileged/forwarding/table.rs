@@ -287,7 +287,8 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
         version.destination_offset,
         &octets(address.ip()),
     );
-    let to = to.destination_port_is(address.port());
+    // A node without the VIP may be a router on the way to its holder, for example for its containers.
+    let to = to.destination_port_is(address.port()).only_to_this_host();
     let turns: Vec<Attributes> = (0u32..)
         .zip(frontend.usable_backends())
         .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(backend)))
@@ -307,11 +308,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
             to.clone()
                 .because("ct event: only ASSURED and DESTROY; numgen mod 1 is a constant"),
         ),
-        (
-            "to_backend_from_here",
-            to.only_to_this_host()
-                .because("not while another node has the VIP"),
-        ),
+        ("to_backend_from_here", to),
     ];
     for (chain, rule) in rules {
         if !turns.is_empty() {

@@ -1,4 +1,6 @@
-//! The `routes` of a VIP.
+//! The `routes` of a VIP, and nodes that are routers.
+
+use std::net::TcpStream;
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
@@ -7,11 +9,12 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, with};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
     test_fn!(a_node_with_a_share_has_the_default_route_for_packets_from_the_vip).rewrites_packets(),
+    test_fn!(a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service),
     test_fn!(a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one),
 ];
 
@@ -115,4 +118,21 @@ fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
     assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"));
     change(ha1, &config())?;
     await_none(lab, &["ha1"])
+}
+
+fn a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service(sandbox: Sandbox) -> Outcome {
+    let Scene { lab, .. } =
+        &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    await_none(lab, &["ha1", "ha2"])?;
+    let backup = lab.machine("ha2")?;
+    let client = lab.machine("client")?;
+    backup.add_second_network("eth2", [10, 5, 0, 1].into())?;
+    client.add_second_network("eth2", [10, 5, 0, 2].into())?;
+    let nat = "table ip nat { chain out { type nat hook postrouting priority 100; iifname eth2 masquerade; }; }";
+    backup.command("nft").arg(nat).succeed()?;
+    let route = format!("route add {VIP} via 10.5.0.1");
+    client.command("ip").args(route.split(' ')).succeed()?;
+    let connect = || TcpStream::connect_timeout(&(VIP, 80).into(), WAIT_TIMEOUT);
+    client.namespace().within(connect)?;
+    Ok(())
 }
