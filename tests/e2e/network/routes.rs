@@ -1,8 +1,9 @@
 //! The `routes` of a VIP, and nodes that are routers.
 
-use std::net::TcpStream;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{TcpListener, TcpStream};
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
@@ -15,6 +16,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
     test_fn!(a_node_with_a_share_has_the_default_route_for_packets_from_the_vip).rewrites_packets(),
     test_fn!(a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service),
+    test_fn!(the_ring_leaves_the_connections_with_nat_on_their_node).rewrites_packets(),
     test_fn!(a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one),
 ];
 
@@ -124,15 +126,45 @@ fn a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service(sandbox: Sand
     let Scene { lab, .. } =
         &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     await_none(lab, &["ha1", "ha2"])?;
-    let backup = lab.machine("ha2")?;
     let client = lab.machine("client")?;
-    backup.add_second_network("eth2", [10, 5, 0, 1].into())?;
-    client.add_second_network("eth2", [10, 5, 0, 2].into())?;
-    let nat = "table ip nat { chain out { type nat hook postrouting priority 100; iifname eth2 masquerade; }; }";
-    backup.command("nft").arg(nat).succeed()?;
-    let route = format!("route add {VIP} via 10.5.0.1");
-    client.command("ip").args(route.split(' ')).succeed()?;
+    route_through(lab.machine("ha2")?, client)?;
     let connect = || TcpStream::connect_timeout(&(VIP, 80).into(), WAIT_TIMEOUT);
     client.namespace().within(connect)?;
+    Ok(())
+}
+
+fn the_ring_leaves_the_connections_with_nat_on_their_node(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha2 = scene.lab.machine("ha2")?;
+    let container = scene.lab.machine("web2")?;
+    route_through(ha2, container)?;
+    let publish = "ip link add docker0 type bridge
+        nft 'table ip nat { chain own { type nat hook output priority -100; tcp dport 8080 dnat to 10.5.0.2; }; }'";
+    ha2.command("sh").args(["-ec", publish]).succeed()?;
+    let _server = container
+        .namespace()
+        .within(|| TcpListener::bind("0.0.0.0:8080"))?;
+    let connect = |port| TcpStream::connect_timeout(&(VIP, port).into(), WAIT_TIMEOUT);
+    // This connection keeps ha1 in the ring.
+    let mut open = container.namespace().within(|| connect(80))?;
+    open.write_all(b"GET")?;
+    scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
+
+    open.write_all(b" /")?;
+    open.set_read_timeout(Some(WAIT_TIMEOUT))?;
+    let error = open.read(&mut [0]).err().map(|error| error.kind());
+    assert_eq!(error, Some(ErrorKind::ConnectionReset));
+    ha2.namespace().within(|| connect(8080))?;
+    Ok(())
+}
+
+/// Lets a client reach the VIP through the NAT of a node, as the node's containers do.
+fn route_through(node: &Machine, client: &Machine) -> Outcome {
+    node.add_second_network("eth2", [10, 5, 0, 1].into())?;
+    client.add_second_network("eth2", [10, 5, 0, 2].into())?;
+    let nat = "table ip nat { chain out { type nat hook postrouting priority 100; iifname eth2 masquerade; }; }";
+    node.command("nft").arg(nat).succeed()?;
+    let route = format!("route add {VIP} via 10.5.0.1");
+    client.command("ip").args(route.split(' ')).succeed()?;
     Ok(())
 }

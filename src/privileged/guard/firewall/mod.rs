@@ -294,10 +294,6 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
                 }));
         }
         if vip.needs_ring_rules() {
-            tables.has_tracked_bridge |= interface
-                .open
-                .as_ref()
-                .is_some_and(|open| open.link.is_bridge);
             // A router spreads the clients of all ports.
             let is_closed = vip.is_hidden && !(vip.config.is_all_active && vip.config.is_routed);
             tables
@@ -312,10 +308,12 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
                 }));
         }
     }
-    tables.has_tracked_bridge =
-        tables.has_tracked_bridge && conntrack_setting("nf_conntrack_count") > Some(0);
     if !tables.addresses.is_empty() {
-        tables.own_macs.extend(interfaces.own_macs.values());
+        tables.has_conntrack = conntrack_setting("nf_conntrack_count") > Some(0);
+        for link in interfaces.links.values() {
+            tables.own_macs.insert(link.mac);
+            tables.has_bridge |= link.is_bridge;
+        }
     }
     tables
 }

@@ -86,7 +86,7 @@ use crate::netlink::nf_tables::{
     encode_together, keys, pair,
 };
 use crate::netlink::requests::PendingReply;
-use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT, interface_name};
+use crate::netlink::rule::{Ct, Header, Meta, Rule, SOURCE_PORT, interface_name};
 use crate::netlink::{Attributes, Version, octets};
 use chinthe_config::{ServedPorts, TUNNEL, Transport};
 use chinthe_core::Mac;
@@ -111,6 +111,8 @@ const AFTER_DNAT: i32 = -90;
 /// The nftables families in which the ring has a table.
 const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
+/// The bits of [`Ct::Status`] for SNAT and DNAT.
+const IPS_NAT_MASK: u32 = 0x30;
 const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
 const ARP_SENDER: u32 = 14;
@@ -166,8 +168,10 @@ pub(crate) struct RingTables {
     /// The kernel refuses the rules that pass packets on, so the tables contain only the other
     /// rules.
     pub(crate) is_reduced: bool,
-    /// The interface of one of the VIPs is a bridge, and the host uses conntrack.
-    pub(crate) has_tracked_bridge: bool,
+    /// The host uses conntrack. Otherwise no rule may read it, which would switch it on.
+    pub(crate) has_conntrack: bool,
+    /// The host has a bridge, and so probably containers or virtual machines.
+    pub(crate) has_bridge: bool,
 }
 
 /// An address of a VIP that has a ring, drains here, or has just left this node.
@@ -272,12 +276,12 @@ impl RingTables {
             add_copying(&mut batch, version, &rings, lifetime);
             add_path_checks(&mut batch, version);
             add_decisions(&mut batch, version);
-            add_base_chains(&mut batch, version, lifetime);
+            add_base_chains(&mut batch, version, self.has_conntrack, lifetime);
             let proxied = to(version, "moved")
                 .only_after_syn()
                 .jump("classify")
                 .because("a new connection stays on this node");
-            if self.has_tracked_bridge {
+            if self.has_conntrack && self.has_bridge {
                 add_bridge_chains(&mut batch, version, proxied);
             } else {
                 batch.add_rule("prerouting", &proxied);
@@ -456,6 +460,17 @@ fn crossing() -> Rule {
     ethernet.load(Header::Link, 0, 6, 0).not_in_set("own_macs")
 }
 
+/// A rule that keeps the packets of connections with NAT on this node, such as those of its
+/// containers. Their sources are not translated yet, so no socket on any node fits them.
+fn keep_translated() -> Rule {
+    let translated = Rule::new()
+        .load_ct(Ct::Status, 0)
+        .has_any(&IPS_NAT_MASK.to_ne_bytes());
+    translated
+        .accept()
+        .because("this node translates the connection")
+}
+
 /// Continues `rule` for a packet from another machine, which has not arrived on `lo`.
 fn from_network(rule: Rule) -> Rule {
     rule.load_meta(Meta::InputInterface, 0)
@@ -588,7 +603,7 @@ fn add_decisions(batch: &mut Batch, version: Version) {
 }
 
 /// Adds the ring's base chains, which hook into prerouting and input.
-fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
+fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lifetime: Duration) {
     let in_ring = to(version, "passed_on");
     let loopback = interface_name("lo");
     let own_check = version.ttl(in_ring.clone().meta_is(Meta::InputInterface, &loopback));
@@ -663,6 +678,9 @@ fn add_base_chains(batch: &mut Batch, version: Version, lifetime: Duration) {
             .only_to_this_host()
             .jump("unclaimed"),
     ];
+    if has_conntrack {
+        batch.add_rule("late", &keep_translated());
+    }
     batch.add_rules("late", &rules);
 
     batch.add_filter_chain(
@@ -701,7 +719,10 @@ fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
         FIRST_AFTER_CONNTRACK,
         "after conntrack: proxied connections",
     );
-    batch.add_rules("tracked", &[crossing().accept(), proxied]);
+    batch.add_rules(
+        "tracked",
+        &[crossing().accept(), keep_translated(), proxied],
+    );
     let hook = batch.hook(PREROUTING, FIRST_AFTER_CONNTRACK);
     batch.add_base_chain(
         "guests",

@@ -304,8 +304,8 @@ pub(crate) struct Interfaces {
     pub(crate) vips: Vec<AttachedVip>,
     /// The node's own address.
     pub(crate) node: IpAddr,
-    /// The MAC addresses of all interfaces of this machine, by their index.
-    pub(crate) own_macs: BTreeMap<u32, Mac>,
+    /// All interfaces of this machine, by their index.
+    pub(crate) links: BTreeMap<u32, Link>,
     /// When the state of the interfaces is read again, although the kernel has reported no change.
     pub(crate) recheck_at: Option<Time>,
 }
@@ -354,12 +354,12 @@ impl Interfaces {
                 reported: None,
             });
         }
-        let own_macs = kernel
+        let links = kernel
             .links()
             .await
             .into_iter()
             .flatten()
-            .map(|link| (link.index, link.mac))
+            .map(|link| (link.index, link))
             .collect();
         Ok(Self {
             kernel,
@@ -367,7 +367,7 @@ impl Interfaces {
             all,
             vips,
             node: config.address,
-            own_macs,
+            links,
             recheck_at: None,
         })
     }
@@ -395,17 +395,17 @@ impl Interfaces {
     /// Whether a MAC address belongs to this machine. Linux also answers ARP requests for the
     /// addresses of other interfaces, so a second interface on the same network answers for a VIP.
     pub(crate) fn is_own(&self, mac: Mac) -> bool {
-        self.own_macs.values().any(|own| *own == mac)
+        self.links.values().any(|own| own.mac == mac)
     }
 
-    /// Records the MAC addresses in the kernel's events. Returns the indexes in `all` of the
+    /// Records the interfaces in the kernel's events. Returns the indexes in `all` of the
     /// interfaces that may have changed.
     pub(crate) fn record_changes(&mut self, changes: &[InterfaceEvent]) -> BTreeSet<usize> {
         let mut affected = BTreeSet::new();
         for change in changes {
             match change {
-                InterfaceEvent::Link(link) => drop(self.own_macs.insert(link.index, link.mac)),
-                InterfaceEvent::LinkRemoved { interface } => drop(self.own_macs.remove(interface)),
+                InterfaceEvent::Link(link) => drop(self.links.insert(link.index, link.clone())),
+                InterfaceEvent::LinkRemoved { interface } => drop(self.links.remove(interface)),
                 InterfaceEvent::Address { .. } | InterfaceEvent::Unknown => {}
             }
             let is_affected = |interface: &Interface| match change {
