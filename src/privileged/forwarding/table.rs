@@ -341,14 +341,11 @@ fn add_tracking_rules(batch: &mut Batch) {
         rule.load_ct(Ct::Status, 0)
             .has_none(&IPS_ASSURED.to_ne_bytes())
     };
-    let marked = |rule: Rule, bit: u32| rule.load_ct(Ct::Mark, 0).has_any(&bit.to_ne_bytes());
     let too_early = flags(from(&FROM_BACKEND, early(Rule::new()))).has_none(&[SYN]);
     // A client's data on an entry whose handshake is not complete counts as unmatched. That happens
     // when a forged SYN has replaced the connection's real entry.
     let misplaced = flags(from(&FROM_CLIENT, early(Rule::new()))).has_none(&[SYN | RST]);
-    let reopened = from(&FROM_BACKEND, with(SYN))
-        .load_ct(Ct::Status, 0)
-        .has_any(&IPS_ASSURED.to_ne_bytes());
+    let reopened = from(&FROM_BACKEND, with(SYN)).ct_has(Ct::Status, IPS_ASSURED);
     let ending = with(FIN | RST).jump("ending");
     batch.add_rule("track_from_here", &ending);
     batch.add_rules(
@@ -367,7 +364,9 @@ fn add_tracking_rules(batch: &mut Batch) {
         &with(SYN).load_tcp_flags().has_none(&[ACK]).accept(),
     );
     let early_reset = from(&FROM_CLIENT, early(with(RST)));
-    let both_ended = marked(marked(Rule::new(), CLIENT_ENDED), BACKEND_ENDED);
+    let both_ended = Rule::new()
+        .ct_has(Ct::Mark, CLIENT_ENDED)
+        .ct_has(Ct::Mark, BACKEND_ENDED);
     let rules = [
         // Remember the port of a client that resets its handshake, so that its next SYN gets
         // another SNAT port. The backend may have the first one in TIME_WAIT from an earlier
@@ -479,16 +478,13 @@ fn with_dnat(version: Version, rule: Rule) -> Rule {
     let original = rule.load_ct(version.original_destination, 0);
     let original = original.load_ct(Ct::DestinationPort, version.next_register());
     let to_frontend = original.in_set(&version.named("frontends"));
-    to_frontend
-        .load_ct(Ct::Status, 0)
-        .has_any(&IPS_DST_NAT.to_ne_bytes())
+    to_frontend.ct_has(Ct::Status, IPS_DST_NAT)
 }
 
 /// Continues `rule` for a packet that belongs to no established conntrack entry: its state is new
 /// or invalid.
 fn unknown(rule: Rule) -> Rule {
-    rule.load_ct(Ct::State, 0)
-        .has_any(&(NEW | INVALID).to_ne_bytes())
+    rule.ct_has(Ct::State, NEW | INVALID)
 }
 
 /// Address and port as in a packet, each padded to four bytes.

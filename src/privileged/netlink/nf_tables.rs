@@ -49,7 +49,7 @@ const NFT_SET_MAP: u32 = 0x8;
 /// The flag of a set whose elements expire.
 pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
 /// The flag of a set to which rules add elements.
-pub(crate) const NFT_SET_EVAL: u32 = 0x20;
+const NFT_SET_EVAL: u32 = 0x20;
 /// The name template for an anonymous map. The kernel fills in a number.
 pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 

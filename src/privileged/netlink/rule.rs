@@ -315,6 +315,11 @@ impl Rule {
         self.only_tcp().load_tcp_flags().has_any(&SYN)
     }
 
+    /// Continues if a bit mask of the packet's conntrack entry has one of these bits.
+    pub(crate) fn ct_has(self, key: Ct, bits: u32) -> Self {
+        self.load_ct(key, 0).has_any(&bits.to_ne_bytes())
+    }
+
     /// Continues if the packet is TCP with the flag ACK or RST, which all packets of a connection
     /// have except the first SYN.
     pub(crate) fn only_after_syn(self) -> Self {

@@ -81,9 +81,8 @@ use crate::clock::now;
 use crate::guard::kernel::LOOPBACK;
 use crate::netlink::keeper::{Group, Keeper};
 use crate::netlink::nf_tables::{
-    Batch, Family, INPUT, NFT_SET_EVAL, NFT_SET_TIMEOUT, OUTPUT, Operation, POSTROUTING,
-    PREROUTING, TYPE_INTERFACE_NAME, TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element,
-    encode_together, keys, pair,
+    Batch, Family, INPUT, OUTPUT, Operation, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
+    TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
 };
 use crate::netlink::requests::PendingReply;
 use crate::netlink::rule::{Ct, Header, Meta, Rule, SOURCE_PORT, interface_name};
@@ -113,7 +112,6 @@ const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
 /// The bits of [`Ct::Status`] for SNAT and DNAT.
 const IPS_NAT_MASK: u32 = 0x30;
-const ARP_REPLY: [u8; 2] = [0, 2];
 /// Where an ARP packet has the sender's IP address (RFC 826).
 const ARP_SENDER: u32 = 14;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
@@ -433,7 +431,7 @@ fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batc
         0,
         "no ARP reply for the VIP, and no request from it",
     );
-    let reply = Rule::new().bytes_are(Header::Network, 6, &ARP_REPLY);
+    let reply = Rule::new().bytes_are(Header::Network, 6, &libc::ARPOP_REPLY.to_be_bytes());
     let sender = |rule: Rule| rule.load(Header::Network, ARP_SENDER, 4, 0);
     batch.add_rule("output", &sender(reply).in_set("draining").drop());
     let request = if tables.is_reduced {
@@ -463,9 +461,7 @@ fn crossing() -> Rule {
 /// A rule that keeps the packets of connections with NAT on this node, such as those of its
 /// containers. Their sources are not translated yet, so no socket on any node fits them.
 fn keep_translated() -> Rule {
-    let translated = Rule::new()
-        .load_ct(Ct::Status, 0)
-        .has_any(&IPS_NAT_MASK.to_ne_bytes());
+    let translated = Rule::new().ct_has(Ct::Status, IPS_NAT_MASK);
     translated
         .accept()
         .because("this node translates the connection")
@@ -527,20 +523,15 @@ fn add_decisions(batch: &mut Batch, version: Version) {
         "keep",
         "all but TIME_WAIT: the client may use that port again on another node",
     );
-    batch.add_rule(
-        "keep",
-        &Rule::new()
-            .only_to_full_socket()
-            .accept()
-            .because("an established connection"),
-    );
-    batch.add_rule(
-        "keep",
-        &Rule::new()
-            .only_to_socket_of_program()
-            .accept()
-            .because("a half-open connection"),
-    );
+    let established = Rule::new()
+        .only_to_full_socket()
+        .accept()
+        .because("an established connection");
+    let half_open = Rule::new()
+        .only_to_socket_of_program()
+        .accept()
+        .because("a half-open connection");
+    batch.add_rules("keep", &[established.clone(), half_open]);
 
     batch.add_chain(
         "classify",
@@ -589,10 +580,7 @@ fn add_decisions(batch: &mut Batch, version: Version) {
         to_decoy
             .jump("pass_on")
             .because("tproxy finds this listener only if there is no connection"),
-        Rule::new()
-            .only_to_full_socket()
-            .accept()
-            .because("an established connection"),
+        established,
         Rule::new()
             .only_to_socket()
             .jump("share")
@@ -605,8 +593,11 @@ fn add_decisions(batch: &mut Batch, version: Version) {
 /// Adds the ring's base chains, which hook into prerouting and input.
 fn add_base_chains(batch: &mut Batch, version: Version, has_conntrack: bool, lifetime: Duration) {
     let in_ring = to(version, "passed_on");
-    let loopback = interface_name("lo");
-    let own_check = version.ttl(in_ring.clone().meta_is(Meta::InputInterface, &loopback));
+    let own_check = version.ttl(
+        in_ring
+            .clone()
+            .meta_is(Meta::InputInterface, &interface_name("lo")),
+    );
     let own_check = own_check.within(&[path_check::HOP_LIMIT], &[path_check::HOP_LIMIT_TO_NEXT]);
     let too_big = (0..).zip(version.too_big).fold(
         in_ring.clone().protocol_is(version.icmp),
@@ -931,7 +922,7 @@ fn add_sets(
         .map(|address| element(&[&octets(address.vip)[..], &address.interface_name].concat()));
     batch.add_expiring_set("places", place, None, places, lifetime);
     for set in ["sent", "copied"] {
-        batch.add_set(set, NFT_SET_TIMEOUT | NFT_SET_EVAL, version.address, None);
+        batch.add_dynamic_set(set, version.address, None);
     }
     for (number, addresses) in rings.values().enumerate() {
         let vips = version.elements(addresses.iter().map(|(vip, _)| *vip));
@@ -967,8 +958,7 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
             .because("a forged source from another network"),
     );
     for (number, (&(next, steps), addresses)) in rings.iter().enumerate() {
-        let name = format!("ring{number}");
-        let to_vip = || to(version, &name);
+        let to_vip = || to(version, &format!("ring{number}"));
         let from_client = version
             .ttl(to_vip())
             .outside(&TTL_RANGE.0, &[first_ttl(steps)]);
@@ -1003,9 +993,9 @@ fn add_copying(batch: &mut Batch, version: Version, rings: &Rings, lifetime: Dur
 /// `vip`. The `dup` expression needs an IP address, and the machine may have none on the VIP's
 /// network. The address is reserved (RFC 1112 section 4) or link-local (RFC 4291 appendix A), and
 /// never appears in a packet.
-pub(crate) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
+pub(crate) fn next_hop(vip: IpAddr, Mac([m0, m1, m2, m3, m4, m5]): Mac) -> IpAddr {
     match vip {
-        IpAddr::V4(_) => [254, mac[0] ^ mac[3], mac[1] ^ mac[4], mac[2] ^ mac[5]].into(),
+        IpAddr::V4(_) => [254, m0 ^ m3, m1 ^ m4, m2 ^ m5].into(),
         IpAddr::V6(_) => [
             0xfe,
             0x80,
@@ -1015,14 +1005,14 @@ pub(crate) fn next_hop(vip: IpAddr, Mac(mac): Mac) -> IpAddr {
             0,
             0,
             0,
-            mac[0] ^ 2,
-            mac[1],
-            mac[2],
+            m0 ^ 2,
+            m1,
+            m2,
             0xff,
             0xfe,
-            mac[3],
-            mac[4],
-            mac[5],
+            m3,
+            m4,
+            m5,
         ]
         .into(),
     }

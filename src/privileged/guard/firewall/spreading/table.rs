@@ -93,6 +93,7 @@ pub(super) fn table(
             elements,
             lifetime,
         );
+        batch.add_dynamic_set(&version.named("reached"), version.with_port(), None);
     }
     if !ports.is_empty() {
         batch.add_fixed_set(
@@ -100,9 +101,6 @@ pub(super) fn table(
             (TYPE_MAC, 6),
             nodes.iter().map(|mac| element(&mac.0)),
         );
-    }
-    for version in Version::ALL {
-        batch.add_dynamic_set(&version.named("reached"), version.with_port(), None);
     }
     let mut interfaces = BTreeMap::<&Link, Vec<&SpreadVip>>::new();
     for vip in vips {
