@@ -95,16 +95,24 @@ fn a_move_and_a_drain_wait_until_the_successor_would_get_a_majority() {
 
 #[test]
 fn a_failback_waits_until_the_successor_would_get_a_majority() {
-    let mut world = cluster(1);
-    stop(&mut world, 0);
-    // n1 can't get the vote of n3, so it needs its own one.
-    world.inject(&Fault::Cut {
-        from: 0,
-        to: 2,
-        cut: true,
-    });
-    world.inject(&Fault::Start(0));
-    run_without_gap(&mut world, |world| world.machines[0].answers(0));
+    for seed in 1..=10 {
+        let mut world = cluster(seed);
+        stop(&mut world, 0);
+        // n1 can't get the vote of n3, so it needs its own one.
+        world.inject(&Fault::Cut {
+            from: 0,
+            to: 2,
+            cut: true,
+        });
+        world.inject(&Fault::Start(0));
+        run_without_gap(&mut world, |world| {
+            assert!(
+                !world.machines[2].answers(0),
+                "n3 has overtaken the successor"
+            );
+            world.machines[0].answers(0)
+        });
+    }
 }
 
 #[test]

@@ -119,10 +119,11 @@ impl Vacancy {
         self.successor
             .filter(|id| *id != situation.me)
             .is_some_and(|id| {
-                let state = situation
-                    .members
-                    .advertised(id, situation.vip)
-                    .map(|vip| vip.state);
+                // The last advertisement of a silent member may be older than what the holder knew.
+                let member = situation.members.get(id);
+                let received = member.filter(|member| situation.now < member.suspect_at());
+                let state =
+                    received.and_then(|member| Some(member.advertised(situation.vip)?.state));
                 state != Some(VipState::Initialize) || self.last_holder == Some(id)
             })
     }
