@@ -811,7 +811,14 @@ fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts])
     let stale = stale.map(|rule| rule.drop().because("the next attempt reaches the holder"));
     let comment = "only the holder serves the other ports";
     batch.add_chain("closed", comment);
-    batch.add_rules("closed", &[crossing().accept(), served.clone()]);
+    // With `br_netfilter`, the replies of the spread check get here before their own rule.
+    let check = Rule::new()
+        .only_udp()
+        .destination_port_is(spread_check::PORT);
+    batch.add_rules(
+        "closed",
+        &[crossing().accept(), check.accept(), served.clone()],
+    );
     batch.add_rules("closed", &stale);
     batch.add_chain("own_closed", comment);
     batch.add_rule("own_closed", &served);
