@@ -716,7 +716,10 @@ impl World {
     /// Which datagrams of the spread check come back from `peer`.
     fn check_spreading(&self, index: usize, peer: Mac) -> Reached {
         let other = (0..self.machines.len()).find(|other| mac(*other) == peer);
-        let other = other.expect("a peer is a machine");
+        // A member advertises no MAC address until its guard has read the interface.
+        let Some(other) = other else {
+            return Reached::ByNone;
+        };
         let pair = [&self.machines[index], &self.machines[other]];
         if !pair.iter().all(|machine| machine.is_connected())
             || !self.network.connects(index, other)
