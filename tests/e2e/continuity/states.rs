@@ -197,18 +197,27 @@ impl Cluster {
         Ok(self.0.wait_for("the holder", WAIT_TIMEOUT, agree)?)
     }
 
-    /// Waits until this node holds the VIP, and the other one doesn't have its addresses.
+    /// Waits until this node holds the VIP, and the other one has neither its addresses nor closed ports.
     fn await_only(&self, name: &str) -> Outcome {
         let node = self.0.node(name)?;
         let is_right = |other: &Node| {
             VIPS.iter()
                 .all(|vip| has_address(other.machine(), *vip) == (other.name() == name))
         };
-        let is_alone =
-            || self.0.nodes().iter().all(is_right) && holder(node).as_deref() == Some(name);
+        let is_alone = || {
+            self.0.nodes().iter().all(is_right)
+                && holder(node).as_deref() == Some(name)
+                && !self.has_closed_ports()
+        };
         Ok(self
             .0
             .wait_for("a single node with the VIP", WAIT_TIMEOUT, is_alone)?)
+    }
+
+    /// Whether ha1 has the rules of a hidden VIP. They follow the state by a moment.
+    fn has_closed_ports(&self) -> bool {
+        let set = run(self.ha1().machine(), "nft list set ip chinthe closed");
+        set.is_ok_and(|set| set.contains("elements"))
     }
 
     fn await_shares(&self, count: usize) -> Outcome {
@@ -485,7 +494,7 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
 
     ha1.machine().unplug()?;
     cluster.0.wait_for("the pause", WAIT_TIMEOUT, || {
-        holder(ha1).as_deref() != Some("ha1")
+        holder(ha1).as_deref() != Some("ha1") && cluster.has_closed_ports()
     })?;
     cluster.assert_own_clients(
         &State {
