@@ -7,7 +7,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, holds_within};
 use socket2::{Domain, Socket, Type};
@@ -260,8 +260,11 @@ impl Cluster {
                 let stream = TcpStream::from(socket);
                 Ok((exchange(&stream)? == node).then_some(stream))
             };
-            // With two shares, each attempt reaches the node with a chance of one half.
-            let attempts = || (0..40).find_map(|_| attempt().transpose()).transpose();
+            // The rules follow the status by a moment. Then half of the attempts reach the node.
+            let deadline = Instant::now() + WAIT_TIMEOUT;
+            let mut in_time =
+                std::iter::repeat_with(attempt).take_while(|_| Instant::now() < deadline);
+            let attempts = || in_time.find_map(io::Result::transpose).transpose();
             let stream = self.0.machine(from)?.namespace().within(attempts)?;
             open.push(stream.ok_or(format!("ha{node} gets no client with the TTL {ttl}"))?);
         }
@@ -548,8 +551,9 @@ fn a_node_that_serves_a_share_treats_clients_as_specified(sandbox: Sandbox) -> O
     cluster.reload("'holder'", "'all'")?;
     assert_reset(&stranded);
     cluster.await_shares(2)?;
-    // Only from a node do these TTLs mark a packet as passed on.
-    for ttl in [130, 150] {
+    // Only from a node do the two high TTLs mark a packet as passed on. They do shorten its way in
+    // the ring, so the ordinary client goes first, while the shares still change.
+    for ttl in [64, 130, 150] {
         cluster.connect("client", LOCAL, 2, ttl)?;
     }
 
