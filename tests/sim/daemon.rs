@@ -387,6 +387,7 @@ impl World {
         let machine = &mut self.machines[index];
         (machine.node, machine.config) = machine.file.clone();
         let settings = settings(index, &self.machines, &self.common);
+        self.machines[index].kernel.retain_holds(&settings.vips);
         let Some(daemon) = &mut self.machines[index].daemon else {
             return;
         };

@@ -117,6 +117,14 @@ impl Kernel {
         self.vips[vip].served_by = hold;
     }
 
+    /// Forgets the holds of VIPs that a reload has removed or renamed. No state owes them a reset.
+    pub(crate) fn retain_holds(&mut self, vips: &[chinthe_core::VipSettings]) {
+        for vip in &mut self.vips {
+            vip.served_by
+                .take_if(|(_, id)| vips.iter().all(|kept| kept.id != *id));
+        }
+    }
+
     /// Whether connections of this daemon's hold are still open at the ports of the holder.
     pub(crate) fn has_connections_of(&self, vip: usize, hold: (u64, VipId)) -> bool {
         self.vips[vip].served_by == Some(hold)
