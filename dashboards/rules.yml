@@ -26,7 +26,7 @@ groups:
         expr: |
           max by (cluster, node, kind, service, backend) (
             label_replace(
-              label_replace(chinthe_node_problems{subject=~".+/.+"}, "service", "$1", "subject", "(.+)/.+"),
+              label_replace(chinthe_node_problems{subject=~".+/.+",kind!~"path_fails|port_full"}, "service", "$1", "subject", "(.+)/.+"),
               "backend", "$1", "subject", ".+/(.+)"
             )
           )
@@ -157,7 +157,7 @@ groups:
           max by (cluster, node, kind, subject) (chinthe_node_problems{
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority",
             kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
-            kind!~"connection_limit|connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
+            kind!~"connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
           })
         for: 2m
         labels: { severity: warning }
@@ -219,19 +219,23 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-vip-used-elsewhere
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipUnreachable
-        expr: max by (cluster, vip, service) (chinthe_vip_path_up) == 0
+        expr: |
+          max by (cluster, vip, service) (chinthe_vip_path_up) == 0
+            or group by (cluster, vip, service) (chinthe_outage{cause="check_fails"})
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: '{{ $labels.service }} of {{ $labels.cluster }} is not reachable through {{ $labels.vip }}'
-          description: "All nodes that connect to the VIP as clients do get no connection."
+          description: "All nodes that connect to the VIP as clients do get no connection, or the local program fails its check on all nodes that serve it."
           runbook_url: RUNBOOK.md#chinthe-vip-unreachable
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChinthePathFails
         expr: |
           group by (cluster, node, service) (
-            label_replace(chinthe_node_problems{kind="path_fails"}, "service", "$1", "subject", "(.+)")
-              and on (cluster, service) chinthe_service_up
+            label_replace(
+              label_replace(chinthe_node_problems{kind="path_fails"}, "service", "$1", "subject", "(.+)"),
+              "node", "$1", "unreachable", "(.*)"
+            ) and on (cluster, service) (chinthe_service_up or chinthe_vip_local_port_up)
           )
             or group by (cluster, node, vip) (
               label_replace(chinthe_node_problems{kind=~"path_fails|path_avoided"}, "vip", "$1", "subject", "(.+)")
@@ -240,7 +244,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} reports a failed path check of {{ or $labels.service $labels.vip }}'
+          summary: 'a path check of {{ or $labels.service $labels.vip }} fails{{ with $labels.node }} on {{ . }}{{ end }} in {{ $labels.cluster }}'
           description: "A node could not serve clients, often because its firewall closes a port. `chinthe status` names the node and the port."
           runbook_url: RUNBOOK.md#chinthe-path-fails
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
@@ -320,7 +324,8 @@ groups:
       - alert: ChintheConnectionLimit
         expr: |
           group by (cluster, node, service) (
-            label_replace(chinthe_node_problems{kind="connection_limit"}, "service", "$1", "subject", "(.+)")
+            label_replace(chinthe_node_problems{kind="port_full"}, "service", "$1", "subject", "(.+)")
+              and on (cluster, service) chinthe_outage{cause="full"}
               or chinthe_node_problems{kind=~"connection_table_full|out_of_resources"}
           )
         for: 30s

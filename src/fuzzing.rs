@@ -257,8 +257,11 @@ fn run_core(data: &[u8]) {
             13 => Input::Shutdown,
             _ => {
                 now = now + Duration::from_micros(100 << (kind >> 4));
-                Input::Clients(chinthe_core::paths::Clients {
-                    is_full: flag,
+                Input::Host(chinthe_core::paths::Host {
+                    listeners: flag
+                        .then_some((80, chinthe_core::ListenerState::Full))
+                        .into_iter()
+                        .collect(),
                     ..Default::default()
                 })
             }

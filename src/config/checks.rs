@@ -36,6 +36,18 @@ pub struct Check {
     pub passes_on_one: bool,
 }
 
+impl Check {
+    /// The port to which the check connects, if that is on the node itself.
+    pub(crate) fn local_port(&self) -> Option<u16> {
+        let CheckKind::Server(server) = &self.kind else {
+            return None;
+        };
+        server
+            .port
+            .filter(|_| server.address.is_none_or(|ip| ip.is_loopback()))
+    }
+}
+
 /// What a `[[check]]` checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckKind {

@@ -148,15 +148,11 @@ fn lint_checks_of_local_ports(
         let CheckKind::Server(server) = &check.kind else {
             continue;
         };
-        let is_local = server.address.is_none_or(|ip| ip.is_loopback())
-            && server
-                .port
-                .is_some_and(|port| vip.local_ports.contains(&port));
         let tests_role = check.passes_on_one || server.tests_role;
         let is_required = |track: &Track| {
             track.what == Tracked::Check(check.id) && track.weight == 0 && !track.reverse
         };
-        if is_local && !tests_role && vip.track.iter().any(is_required) {
+        if vip.has_port_of(check) && !tests_role && vip.track.iter().any(is_required) {
             let message = format!(
                 "check {} of a port in `local_ports` has no weight: if an overload fails it on all nodes, none holds VIP {}",
                 shown(&check.name),

@@ -411,6 +411,8 @@ settings! {
         "Swap healthy and not healthy.";
     VIP_LOCAL_PORTS: Vec<u16> = "vip.local_ports", Kind::List(&Kind::Integer(1, 65535)), Commented("[80, 443]"), Reload,
         "TCP ports of programs on the nodes that may serve on several nodes at once, such as nginx or haproxy. Their connections continue on the old node after a planned move. Those of all other local programs get a reset. Never list a broker or a database.";
+    VIP_PATH_CHECK: bool = "vip.path_check", Kind::Flag, Default("true"), Reload,
+        "Other nodes connect to `local_ports` as clients do. A node that they don't reach hands the virtual IP over, or loses its share. Set it to false if a firewall admits clients but not nodes.";
     VIP_DRAIN_TIMEOUT: Duration = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
         "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`.";
     VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,

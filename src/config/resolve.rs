@@ -22,7 +22,7 @@ use super::{Cluster, Config, Endpoint, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, Metr
 /// Builds the configuration and records mistakes.
 pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     let admin = admin(file.section(key::ADMIN), findings);
-    let checks = file
+    let checks: Vec<_> = file
         .sections(key::CHECK)
         .iter()
         .map(|section| check(section, findings))
@@ -42,6 +42,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     for vip in &mut vips {
         let mut listeners = services.iter().flat_map(|service| &service.listen);
         vip.has_service = listeners.any(|at| vip.is_served_at(at.ip()));
+        vip.program_checks = vip.find_program_checks(&checks);
     }
     resolve_spreading(&mut vips, &services, file, findings);
     unique_names(

@@ -4,7 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_core::{Placement, PreemptPolicy, ProbeMethod, Tracked, VipId, VipSettings, Weight};
+use super::checks::{Check, CheckKind};
+use chinthe_core::{
+    CheckId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, Tracked, VipId, VipSettings,
+    Weight,
+};
 use chinthe_wire::{check_id, service_id, vip_id};
 
 use super::file::{At, Section};
@@ -63,6 +67,11 @@ pub struct Vip {
     pub has_service: bool,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: BTreeSet<u16>,
+    /// Whether other nodes connect to `local_ports` as clients do.
+    pub path_check: bool,
+    /// The tracked checks that stand for the VIP's local program: those of a port in `local_ports`,
+    /// and without a service also those of another local port or of a process.
+    pub program_checks: Vec<CheckId>,
     /// How long the connections at `local_ports` continue after a planned move.
     pub drain_timeout: Duration,
     /// The routes that come and go with the addresses.
@@ -127,6 +136,8 @@ impl Vip {
             leader: self.leader.as_deref().map(vip_id),
             has_notify: !self.notify.is_empty(),
             has_service: self.has_service,
+            path_check: self.path_check_settings(),
+            program_checks: self.program_checks.clone(),
             local_ports: self.local_ports.iter().copied().collect(),
             drain_timeout: self.drain_timeout,
             is_all_active: self.active == Active::All,
@@ -134,6 +145,38 @@ impl Vip {
             checks_spreading: self.checks_spreading,
             is_routed: self.announce == Announce::Route,
         }
+    }
+
+    /// `local_ports` as a service that listens at all addresses of the VIP's IP versions. `None`
+    /// without such ports, or with `path_check = false`.
+    pub fn path_check_settings(&self) -> Option<PathCheckSettings> {
+        let versions: BTreeSet<IpAddr> = self.ips().map(chinthe_wire::any_address).collect();
+        let with_ports = |any| self.local_ports.iter().map(move |port| (any, *port).into());
+        let listen: Vec<_> = versions.into_iter().flat_map(with_ports).collect();
+        (self.path_check && !listen.is_empty()).then(|| PathCheckSettings {
+            listeners: listen.clone(),
+            listen,
+            is_forwarded: false,
+        })
+    }
+
+    /// Whether a check connects to one of `local_ports` on the node itself.
+    pub fn has_port_of(&self, check: &Check) -> bool {
+        check
+            .local_port()
+            .is_some_and(|port| self.local_ports.contains(&port))
+    }
+
+    /// Selects the checks for [`program_checks`](Self::program_checks).
+    pub(crate) fn find_program_checks(&self, checks: &[Check]) -> Vec<CheckId> {
+        let of_program = checks.iter().filter(|check| {
+            let tracks = |track: &Track| track.what == Tracked::Check(check.id) && !track.reverse;
+            let is_local =
+                check.local_port().is_some() || matches!(check.kind, CheckKind::Process(_));
+            self.track.iter().any(tracks)
+                && (self.has_port_of(check) || is_local && !self.has_service)
+        });
+        of_program.map(|check| check.id).collect()
     }
 }
 
@@ -237,6 +280,8 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         track: tracks(section, known, findings),
         leader: None,
         has_service: false,
+        path_check: section.get(key::VIP_PATH_CHECK),
+        program_checks: Vec::new(),
         local_ports: section.get(key::VIP_LOCAL_PORTS).into_iter().collect(),
         drain_timeout: section.get(key::VIP_DRAIN_TIMEOUT),
         routes: routes(section, findings),

@@ -378,6 +378,7 @@ impl GuardSupervisor {
             | Report::Connections(_)
             | Report::RingPackets { .. }
             | Report::DroppingChains(_)
+            | Report::ServedPorts(_)
             | Report::FenceInstalled
             | Report::Waiting
             | Report::NetworkChanged => {}

@@ -255,14 +255,21 @@ impl Proxy {
         sum
     }
 
-    /// The connections and UDP sessions since the start, and whether clients wait at a limit now.
-    /// Cheaper than [`counters`](Self::counters).
-    pub fn load(&self) -> (u64, bool) {
+    /// For each service, the connections and UDP sessions since the start, and whether clients wait
+    /// at a limit now. Cheaper than [`counters`](Self::counters).
+    pub fn loads(&self) -> BTreeMap<ServiceId, (u64, bool)> {
         let table = self.service_table();
-        let services = table.counters.iter().flat_map(|counters| counters.loads());
-        services.fold((0, false), |(sum, is_any_full), (connections, is_full)| {
-            (sum + connections, is_any_full || is_full)
-        })
+        let mut sums = BTreeMap::new();
+        for (id, (connections, is_full)) in table
+            .counters
+            .iter()
+            .flat_map(|counters| table.ids().zip(counters.loads()))
+        {
+            let (total, is_any_full) = sums.entry(id).or_insert((0, false));
+            *total += connections;
+            *is_any_full |= is_full;
+        }
+        sums
     }
 
     /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note

@@ -1,7 +1,7 @@
 //! Messages between nodes as bytes. They are the body of a sealed envelope.
 //!
 //! ```text
-//!  | version 1 | the entries of the VIPs, if it is an advertisement | the message |
+//!  | version 1 | the entries of the VIPs, if it is an advertisement | the message | its extension, if any |
 //! ```
 //!
 //! All parts are encoded with postcard. Bytes after the last known field are ignored, so that a newer
@@ -34,25 +34,30 @@ const FLAGS: usize = 9;
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
-    let entries: Vec<Entry> = match message {
+    let encoded = match message {
         Message::Advertisement(advertisement) => {
-            advertisement.vips.iter().map(Entry::pack).collect()
+            let entries: Vec<Entry> = advertisement.vips.iter().map(Entry::pack).collect();
+            match &advertisement.extension {
+                Some(extension) => postcard::to_stdvec(&(VERSION, entries, message, extension)),
+                None => postcard::to_stdvec(&(VERSION, entries, message)),
+            }
         }
-        _ => Vec::new(),
+        _ => postcard::to_stdvec(&(VERSION, Vec::<Entry>::new(), message)),
     };
-    postcard::to_stdvec(&(VERSION, entries, message)).expect("postcard has all types of a message")
+    encoded.expect("postcard has all types of a message")
 }
 
 /// Decodes a message. It is [malformed](Reject::Malformed) if it has another version, is too short,
 /// or has a field out of its range.
 pub fn decode(body: &[u8]) -> Result<Message, Reject> {
-    let Ok((VERSION, entries, mut message)) =
-        postcard::from_bytes::<(u8, Vec<Entry>, Message)>(body)
+    let Ok(((VERSION, entries, mut message), rest)) =
+        postcard::take_from_bytes::<(u8, Vec<Entry>, Message)>(body)
     else {
         return Err(Reject::Malformed);
     };
     if let Message::Advertisement(advertisement) = &mut message {
         advertisement.vips = entries.iter().map(Entry::unpack).collect();
+        advertisement.extension = postcard::from_bytes(rest).ok();
         advertisement.hang_timeout = advertisement.hang_timeout.min(LONGEST_HANG_TIMEOUT);
         if !is_valid(advertisement) {
             return Err(Reject::Malformed);
@@ -251,6 +256,7 @@ mod tests {
             usable_services: 0,
             voters: voters(),
             can_vote: true,
+            extension: None,
             findings: Findings {
                 closed_ports: vec![(MemberId(9), None)],
                 failed_checks: vec![(MemberId(9), PortId(8))],

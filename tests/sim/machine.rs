@@ -449,6 +449,8 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         has_notify: common.has_notify,
         is_all_active: common.is_all_active,
         spreads_by_source: false,
+        path_check: None,
+        program_checks: Vec::new(),
         checks_spreading: common.is_all_active,
         has_service: true,
         local_ports: Vec::new(),

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use chinthe_core::paths::{Clients, Way};
-use chinthe_core::{Input, PathFailure, PortId};
+use chinthe_core::paths::{Clients, Host, Way};
+use chinthe_core::{Input, ListenerState, PathFailure, PortId};
 
 use crate::converged::converged;
 use crate::faults::Fault;
@@ -196,9 +196,9 @@ fn a_holder_at_its_limit_of_connections_keeps_the_vip() {
     let mut world = cluster_with(2, 1, &checked(false));
     world.send_input_now(
         0,
-        Input::Clients(Clients {
-            is_full: true,
-            ..Clients::default()
+        Input::Host(Host {
+            listeners: [(80, ListenerState::Full)].into(),
+            ..Host::default()
         }),
     );
     assert_eq!(

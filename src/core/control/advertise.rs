@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::event::{Effects, Output};
 use crate::guard::VipOrder;
 use crate::model::timing::HOLD_RENEWAL;
-use crate::model::{Advertisement, Incarnation, Time, VipState};
+use crate::model::{Advertisement, Extension, Incarnation, Time, VipState};
 use crate::node::NodeState;
 use crate::vip::VipInstance;
 
@@ -208,6 +208,11 @@ impl Advertiser {
             findings: node.paths.findings.clone(),
             voters: node.settings.voters.clone().unwrap_or_default(),
             can_vote: node.can_vote,
+            extension: Some(Extension {
+                listeners: node.paths.host.listeners.clone(),
+                other_address: node.paths.host.other_address,
+                only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
+            }),
         }
     }
 }
@@ -341,6 +346,8 @@ mod tests {
                     drain_timeout: Duration::from_secs(3600),
                     is_all_active: false,
                     spreads_by_source: false,
+                    path_check: None,
+                    program_checks: Vec::new(),
                     checks_spreading: false,
                     has_service: true,
                     local_ports: Vec::new(),

@@ -238,11 +238,12 @@ impl Core {
             }
             Input::Host(host) => {
                 effects.revision += u64::from(node.paths.host != host);
-                node.paths.host = host;
+                if node.paths.record_host(host, now) {
+                    effects.publish_node_change();
+                }
             }
             Input::Clients(clients) => {
-                effects.wakes_all_vips |= clients.is_full != node.paths.clients.is_full;
-                if node.paths.record_clients(clients, now) {
+                if node.paths.record_clients(&clients, now) {
                     effects.publish_node_change();
                 }
             }
@@ -775,6 +776,9 @@ impl Core {
     pub fn is_unreachable(&self) -> bool {
         self.vips.iter().any(|vip| {
             vip.candidate.path.fails_since.is_some()
+                || !vip.serving_nodes().is_empty()
+                    && self.node.paths.watches_clients()
+                    && self.node.paths.abilities.has_closed_port()
                 || vip.path_failure() == Some(PathFailure::Unresolved)
                 || vip.lasting_disadvantage() == Some(Reason::PortClosed)
         })

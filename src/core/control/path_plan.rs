@@ -4,25 +4,23 @@
 //! |---|---|
 //! | is one of the two best backups of a VIP | each service through that VIP |
 //! | holds a VIP | the backends of services with `forward = "kernel"`, from the VIP's address |
-//! | could hold a VIP | the proxy's ports at the address of the next node, in the order of the ids |
+//! | could hold a VIP | the services' ports at the own addresses of the next node, in the order of the ids |
 //! | is in the ring of a VIP that all serve, or of one with a route | each service through that VIP on the next node |
 //! | serves a VIP with a route together with others | each service through the router |
 //!
-//! With `active = "all"`, the last two rows include the VIP's `local_ports`.
+//! The `local_ports` of a VIP count as one more service of that VIP.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::election::Rank;
 use crate::members::Member;
 use crate::model::{
-    Abilities, Cause, Holder, MemberId, PathCheckSettings, Time, Verdict, VipState,
+    Abilities, Cause, Holder, ListenerState, MemberId, PathCheckSettings, Time, Verdict, VipState,
 };
 use crate::node::Context;
-use crate::paths::{
-    Check, Host, OwnRole, PORTS_PER_SERVICE, Path, Source, VIP_INTERVAL, Way, addresses_at,
-};
+use crate::paths::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
 use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
 
@@ -82,28 +80,18 @@ impl PathPlan {
             context,
         };
         let in_rings = planner.in_rings();
-        let covers_ports = in_rings.iter().any(|check| {
-            let is_on_link = matches!(
-                check.path.way,
-                Way::Ring {
-                    is_routed: false,
-                    ..
-                }
-            );
-            is_on_link && check.path.service.is_some()
-        });
-        let to_next_node = if covers_ports {
-            Vec::new()
-        } else {
-            planner.to_next_node(self.round)
-        };
+        let to_next_node = planner.to_next_node(self.round, &in_rings);
         let kinds = [
             planner.through_vips(),
             in_rings,
             to_next_node,
             planner.to_backends(),
         ];
-        Some(kinds.into_iter().flat_map(spread_over_time).collect())
+        let mut checks: Vec<_> = kinds.into_iter().flat_map(spread_over_time).collect();
+        for check in &mut checks {
+            check.listener = planner.listener(&check.path);
+        }
+        Some(checks)
     }
 }
 
@@ -123,14 +111,18 @@ fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
 
 /// The facts about this node's configuration and state that the evaluation of path checks needs.
 pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
-    let is_measurable = checked_services(context).any(|(_, settings)| {
-        addresses_at(context.node.settings.address, &settings.listeners)
-            .next()
-            .is_some()
-            || !settings.is_forwarded && vips.iter().any(|vip| vip.settings().is_all_active)
+    let own_addresses = [
+        Some(context.node.settings.address),
+        context.node.paths.host.other_address,
+    ];
+    let has_ring = vips.iter().any(|vip| vip.settings().is_all_active);
+    let is_measurable = targets(vips, context).any(|(_, settings)| {
+        let mut ports = own_addresses
+            .iter()
+            .flatten()
+            .flat_map(|ip| settings.at_node(*ip));
+        ports.next().is_some() || !settings.is_forwarded && has_ring
     });
-    let is_measurable =
-        is_measurable || vips.iter().any(|vip| vip.settings().spreads_local_ports());
     OwnRole {
         me: context.me,
         is_eligible: vips.iter().any(|vip| vip.state() != VipState::Initialize),
@@ -156,6 +148,34 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    /// What the nodes that a check may reach report about its port.
+    fn listener(&self, path: &Path) -> Option<ListenerState> {
+        let Context { now, members, .. } = *self.context;
+        let port = path.address.port();
+        let of_member = |member: &Member| member.advertisement().listeners().get(&port).copied();
+        let own = |port| self.host.listeners.get(&port).copied();
+        let state = match path.way {
+            Way::Router { .. } => {
+                let others = members
+                    .responsive(now)
+                    .filter_map(|(_, member)| of_member(member));
+                others.chain(own(port)).max()
+            }
+            Way::Backend { .. } => {
+                let (_, settings) = checked_services(self.context)
+                    .find(|(service, _)| Some(service.id()) == path.service)?;
+                own(settings.listen.first()?.port())
+            }
+            _ => of_member(members.get(path.member()?)?),
+        };
+        // A service can have the same port as a local program at another VIP.
+        state.filter(|state| path.service.is_none() || *state == ListenerState::Full)
+    }
+
+    fn has_old_version(&self) -> bool {
+        self.context.members.has_old_version(self.context.now)
+    }
+
     fn through_vips(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         for vip in self.vips {
@@ -173,11 +193,10 @@ impl Planner<'_> {
                 .get(holder.member)
                 .is_some_and(|holder| holder.advertisement().abilities.is_busy);
             let is_old_holder = vip.ring().next.is_some() && !is_elsewhere(leader);
-            for (service, settings) in checked_services(self.context) {
+            for (service, settings) in
+                targets((!self.has_old_version()).then_some(vip), self.context)
+            {
                 let backends = forwarded_backends(service, settings);
-                // A forwarded service is checked only if the holder reaches a backend. Without one
-                // it refuses all clients, and reports that itself.
-                let is_served = || service.is_reached_by(holder.member) == Some(true);
                 for address in settings.frontends(&vip.settings().addresses) {
                     let backends = of_same_version(&backends, address.ip());
                     let source = if is_elsewhere(vip) {
@@ -190,7 +209,7 @@ impl Planner<'_> {
                             .filter(|_| is_old_holder && !settings.is_forwarded)
                     };
                     let Some(source) = source else { continue };
-                    if !settings.is_forwarded || !backends.is_empty() && is_served() {
+                    if !settings.is_forwarded || can_forward(holder.member, service, &backends) {
                         let way = Way::Vip {
                             vip: vip.id(),
                             leader: leader.id(),
@@ -204,7 +223,7 @@ impl Planner<'_> {
                         checks.push(Check {
                             backends,
                             interval,
-                            ..check(way, Some(service), address, source)
+                            ..check(way, service, address, source)
                         });
                     }
                 }
@@ -291,21 +310,15 @@ impl Planner<'_> {
                 .into_iter()
                 .chain(is_announced.then_some(Way::Router { vip: id }))
             {
-                for address in vip.settings().checked_local_ports() {
-                    let source = self.own_source(address, Some(way) != next);
-                    checks.extend(source.map(|source| Check {
-                        interval: IDLE_INTERVAL,
-                        ..check(way, None, address, source)
-                    }));
-                }
-                for (service, settings) in
-                    checked_services(self.context).filter(|(_, settings)| !settings.is_forwarded)
+                let has_local_checks = vip.settings().is_all_active || !self.has_old_version();
+                for (service, settings) in targets(has_local_checks.then_some(vip), self.context)
+                    .filter(|(_, settings)| !settings.is_forwarded)
                 {
                     checks.extend(settings.frontends(&vip.settings().addresses).filter_map(
                         |address| {
                             Some(check(
                                 way,
-                                Some(service),
+                                service,
                                 address,
                                 self.own_source(address, Some(way) != next)?,
                             ))
@@ -333,7 +346,8 @@ impl Planner<'_> {
         self.has_own_config(member).then_some(id)
     }
 
-    fn to_next_node(&self, round: u64) -> Vec<Check> {
+    /// The checks at the own addresses of the next node, without the ports that `in_rings` covers.
+    fn to_next_node(&self, round: u64, in_rings: &[Check]) -> Vec<Check> {
         let Some((member, next)) = self.next_by_id() else {
             return Vec::new();
         };
@@ -350,36 +364,85 @@ impl Planner<'_> {
         } else {
             HOLDER_INTERVAL
         };
-        let checks = checked_services(self.context).flat_map(|(service, settings)| {
-            let addresses =
-                addresses_at(next.address(), &settings.listeners).take(PORTS_PER_SERVICE);
-            addresses.map(move |address| Check {
-                interval,
-                ..check(
-                    Way::Node { member, round },
-                    Some(service),
-                    address,
-                    Source::Any,
-                )
-            })
+        let on_link = in_rings.iter().filter(|check| {
+            matches!(
+                check.path.way,
+                Way::Ring {
+                    is_routed: false,
+                    ..
+                }
+            )
         });
-        checks.collect()
+        let covered: BTreeSet<_> = on_link
+            .map(|check| (check.path.service, check.path.address.port()))
+            .collect();
+        let has_old_version = self.has_old_version();
+        let vips = self.vips.iter().filter(|vip| {
+            !has_old_version
+                && next
+                    .advertised(vip.id())
+                    .is_some_and(|vip| vip.state != VipState::Initialize)
+        });
+        let addresses = [Some(next.address()), self.other_address(next)];
+        // Several VIPs can have the same port.
+        let mut checks = BTreeMap::new();
+        for (service, settings) in targets(vips, self.context) {
+            let backends = forwarded_backends(service, settings);
+            for address in addresses
+                .iter()
+                .flatten()
+                .flat_map(|ip| settings.at_node(*ip))
+            {
+                let backends = of_same_version(&backends, address.ip());
+                let is_possible = !settings.is_forwarded
+                    || !has_old_version && can_forward(member, service, &backends);
+                let is_other_address = address.ip() != next.address();
+                let way = Way::Node {
+                    member,
+                    round,
+                    is_other_address,
+                };
+                let check = Check {
+                    backends,
+                    interval,
+                    ..check(way, service, address, Source::Any)
+                };
+                if is_possible && !covered.contains(&(check.path.service, address.port())) {
+                    checks.insert(check.path, check);
+                }
+            }
+        }
+        checks.into_values().collect()
+    }
+
+    /// A member's own address of the other IP version, if all eligible nodes have one. Otherwise
+    /// a node without one would have fewer closed ports, and so look better.
+    fn other_address(&self, member: &Member) -> Option<IpAddr> {
+        let address = |member: &Member| member.advertisement().extension.as_ref()?.other_address;
+        let is_comparable = self.host.other_address.is_some()
+            && self.eligible().all(|(_, member)| address(member).is_some());
+        address(member).filter(|_| is_comparable)
+    }
+
+    /// The members that are eligible for a VIP.
+    fn eligible(&self) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.context
+            .members
+            .responsive(self.context.now)
+            .filter(|(_, member)| {
+                member.advertisement().has_vip_in(VipState::Backup)
+                    || member.advertisement().has_vip_in(VipState::Active)
+            })
     }
 
     /// The member whose ports this node checks: the next one by id among those that are eligible
     /// for a VIP.
     fn next_by_id(&self) -> Option<(MemberId, &Member)> {
-        let Context {
-            now, me, members, ..
-        } = *self.context;
+        let me = self.context.me;
         self.vips
             .iter()
             .find(|vip| vip.state() != VipState::Initialize)?;
-        let eligible = members.responsive(now).filter(|(_, member)| {
-            member.advertisement().has_vip_in(VipState::Backup)
-                || member.advertisement().has_vip_in(VipState::Active)
-        });
-        eligible
+        self.eligible()
             .min_by_key(|(id, _)| id.0.wrapping_sub(me.0))
             .filter(|(_, next)| self.has_own_config(next))
     }
@@ -389,7 +452,7 @@ impl Planner<'_> {
         for (service, settings) in
             checked_services(self.context).filter(|(_, settings)| settings.is_forwarded)
         {
-            let backends = forwarded_backends(service, settings);
+            let backends = forwarded_backends(Some(service), settings);
             let held = self.vips.iter().filter(|vip| vip.is_holding());
             let sources = held.flat_map(|vip| {
                 settings
@@ -429,9 +492,34 @@ fn checked_services<'a>(
     services.filter_map(|(settings, service)| Some((service, settings.path_check.as_ref()?)))
 }
 
+/// The checked services, and the checked `local_ports` of these VIPs, which have no service.
+fn targets<'a>(
+    vips: impl IntoIterator<Item = &'a VipInstance>,
+    context: &Context<'a>,
+) -> impl Iterator<Item = (Option<&'a Service>, &'a PathCheckSettings)> {
+    let services = checked_services(context).map(|(service, settings)| (Some(service), settings));
+    let local = vips
+        .into_iter()
+        .filter_map(|vip| Some((None, vip.settings().path_check.as_ref()?)));
+    services.chain(local)
+}
+
+/// Whether a member reaches a backend of a forwarded service. Without one it refuses all clients,
+/// and reports that itself.
+fn can_forward(member: MemberId, service: Option<&Service>, backends: &[SocketAddr]) -> bool {
+    !backends.is_empty()
+        && service.is_some_and(|service| service.is_reached_by(member) == Some(true))
+}
+
 /// The usable backends of a service with `forward = "kernel"`.
-fn forwarded_backends(service: &Service, settings: &PathCheckSettings) -> BTreeSet<SocketAddr> {
-    let backends = service.backends().iter().filter(|_| settings.is_forwarded);
+fn forwarded_backends(
+    service: Option<&Service>,
+    settings: &PathCheckSettings,
+) -> BTreeSet<SocketAddr> {
+    let backends = service
+        .filter(|_| settings.is_forwarded)
+        .into_iter()
+        .flat_map(Service::backends);
     let weighted = backends.filter(|backend| backend.weight() > 0);
     weighted
         .flat_map(Backend::targets)
@@ -459,5 +547,6 @@ fn check(way: Way, service: Option<&Service>, address: SocketAddr, source: Sourc
         backends: Vec::new(),
         delay: Duration::ZERO,
         interval: VIP_INTERVAL,
+        listener: None,
     }
 }

@@ -72,6 +72,8 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             drain_timeout: Duration::from_secs(3600),
             is_all_active: false,
             spreads_by_source: false,
+            path_check: None,
+            program_checks: Vec::new(),
             checks_spreading: false,
             has_service: true,
             local_ports: Vec::new(),

@@ -204,6 +204,8 @@ pub enum Report {
     LocalConnections(BTreeMap<VipId, u64>),
     /// The chains of the host's firewall that drop packets, as table and chain.
     DroppingChains(Vec<String>),
+    /// The VIPs' `local_ports` at which a client has completed a handshake within the last second.
+    ServedPorts(Vec<std::net::SocketAddr>),
     /// Why the kernel refuses a part of the configuration; `None` when it accepts the part again.
     Rejected(Part, Option<String>),
     /// Why the guard keeps more privileges than it needs.
@@ -237,6 +239,8 @@ pub enum Part {
     OwnPackets,
     /// The rules for `service.forward = "kernel"`. The guard removes those that no forwarder keeps.
     Forwarding,
+    /// The rules that record clients at `vip.local_ports` while a path check fails.
+    Clients,
 }
 
 /// Which datagrams of the spread check come back from the peer.

@@ -45,6 +45,8 @@ const RESPONSIVE_INTERVALS: u32 = 4;
 /// A member that was silent for this many intervals is treated as returning: it may not know yet
 /// that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
+/// A direction counts as blocked when this many advertisements in a row are missing.
+pub(crate) const BLOCKED_INTERVALS: u32 = 10;
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
 
@@ -120,6 +122,8 @@ pub struct Member {
     /// The newest advertisement, and when it arrived.
     advertisement: Advertisement,
     advertised_at: Time,
+    /// When the member's last regular unicast advertisement arrived, or its daemon's first message.
+    unicast_at: Time,
     losses: Losses,
     /// The nodes that the member had recently received, by its newest advertisement, and that this
     /// node didn't have as members then. The list can include this node itself.
@@ -151,6 +155,10 @@ impl Members {
         if let Some(number) = advertisement.broadcast_sequence {
             losses.record(number);
         }
+        let unicast_at = match &known {
+            Some(member) if advertisement.broadcast_sequence.is_none() => member.unicast_at,
+            _ => now,
+        };
         if let Some(member) = &mut known
             && advertisement.sequence <= member.advertisement.sequence
         {
@@ -160,6 +168,7 @@ impl Members {
                 member.record_arrival(now);
             }
             member.losses = losses;
+            member.unicast_at = unicast_at;
             return None;
         }
         let resigned = known
@@ -199,6 +208,7 @@ impl Members {
             unresponsive_at: now,
             advertisement,
             advertised_at: now,
+            unicast_at,
             losses,
             unseen_nodes,
             resigned,
@@ -396,6 +406,21 @@ impl Members {
                 age: now.since(member.last_seen_at),
             })
             .collect()
+    }
+
+    /// The members whose multicast advertisements arrive, while their unicast ones don't.
+    pub fn only_multicast(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
+        self.responsive(now).filter(|(_, member)| {
+            member.last_seen_at.since(member.unicast_at)
+                > member.advertisement.interval * BLOCKED_INTERVALS
+        })
+    }
+
+    /// Whether a running member has version 0.4.0. It checks fewer ports, and reports no clients of
+    /// local programs, so the other nodes compare only what it measures, too.
+    pub(crate) fn has_old_version(&self, now: Time) -> bool {
+        self.responsive(now)
+            .any(|(_, member)| member.advertisement.extension.is_none())
     }
 
     /// All members that advertise a VIP, and what they advertise about it.
@@ -733,6 +758,7 @@ impl Member {
             || (new.guard_runs, new.usable_services) != (old.guard_runs, old.usable_services)
             || (&new.abilities, &new.findings) != (&old.abilities, &old.findings)
             || (&new.voters, new.can_vote) != (&old.voters, old.can_vote)
+            || new.extension != old.extension
             || (&new.name, &new.version) != (&old.name, &old.version)
             || !new
                 .vips

@@ -1,7 +1,7 @@
 //! The messages between nodes, as data. `wire` encodes them with postcard, which
 //! has no names: add new fields and variants at the end.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -133,9 +133,43 @@ pub struct Advertisement {
     /// The sender grants votes: it needs a majority, and its wait after the start is over (R14 of
     /// `PROTOCOL.md`).
     pub can_vote: bool,
+    /// `None` if the sender has version 0.4.0. `wire` encodes it after the message.
+    #[serde(skip)]
+    pub extension: Option<Extension>,
+}
+
+/// The part of an advertisement that version 0.5.0 has added.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Extension {
+    /// The sender's ports of services and local programs that are in an unusual state.
+    pub listeners: BTreeMap<u16, ListenerState>,
+    /// An own address of the sender in a VIP's network, of the IP version that its messages don't use.
+    pub other_address: Option<IpAddr>,
+    /// The members whose multicast advertisements reach the sender, while their unicast ones don't.
+    pub only_multicast_from: Vec<MemberId>,
+}
+
+/// What a node measures at one of its own TCP ports. Of several listeners, the last state counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ListenerState {
+    /// A local program listens at the VIP, and not at the node's own address.
+    OnlyAtVip,
+    /// No local program listens at an address of the VIP.
+    Missing,
+    /// The accept queue is full, clients wait at a service's limit, or a forwarded backend has few
+    /// source ports left.
+    Full,
 }
 
 impl Advertisement {
+    /// The sender's ports that are in an unusual state.
+    pub(crate) fn listeners(&self) -> &BTreeMap<u16, ListenerState> {
+        static NONE: BTreeMap<u16, ListenerState> = BTreeMap::new();
+        self.extension
+            .as_ref()
+            .map_or(&NONE, |extension| &extension.listeners)
+    }
+
     /// Whether any VIP is in this state on the sender.
     pub(crate) fn has_vip_in(&self, state: VipState) -> bool {
         self.vips.iter().any(|vip| vip.state == state)

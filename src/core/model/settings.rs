@@ -85,12 +85,12 @@ pub struct ServiceSettings {
     pub path_check: Option<PathCheckSettings>,
 }
 
-/// What the path checks of a service need.
+/// What the path checks of a service or of a VIP's `local_ports` need.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PathCheckSettings {
     /// The addresses and ports to which clients connect.
     pub listen: Vec<SocketAddr>,
-    /// The addresses and ports on which the proxy's sockets listen.
+    /// The addresses and ports on which the proxy or the local programs listen.
     pub listeners: Vec<SocketAddr>,
     /// The kernel forwards the service's connections: `forward = "kernel"`.
     pub is_forwarded: bool,
@@ -190,6 +190,10 @@ pub struct VipSettings {
     pub has_service: bool,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: Vec<u16>,
+    /// The addresses for the path checks of `local_ports`; `None` if there are no such checks.
+    pub path_check: Option<PathCheckSettings>,
+    /// The tracked checks of a local port or of a process, which stand for the VIP's program.
+    pub program_checks: Vec<CheckId>,
     /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
     pub drain_timeout: Duration,
     /// All candidates serve clients: `active = "all"`.

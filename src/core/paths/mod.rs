@@ -6,19 +6,20 @@
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 pub(crate) use self::results::OwnRole;
 pub use self::results::Paths;
 
 use crate::model::{
-    FailureKind, Holder, MemberId, PathCheckSettings, PortId, ServiceId, VipId, VipSettings,
+    FailureKind, Holder, ListenerState, MemberId, PathCheckSettings, PortId, ServiceId, VipId,
+    VipSettings,
 };
 
 /// How many ports of a service the path checks connect to. A range can have thousands of ports, and
 /// only its first ones are checked.
-pub(crate) const PORTS_PER_SERVICE: usize = 8;
+const PORTS_PER_SERVICE: usize = 8;
 
 /// The time between two path checks through a VIP. A check needs 1.8 s to fail, so a hand-over
 /// follows within 5 s of a fault.
@@ -38,7 +39,7 @@ pub struct Path {
 
 impl Path {
     /// The member whose firewall and proxy the check passes.
-    fn member(&self) -> Option<MemberId> {
+    pub(crate) fn member(&self) -> Option<MemberId> {
         match self.way {
             Way::Vip {
                 holder: Holder { member, .. },
@@ -51,20 +52,22 @@ impl Path {
     }
 
     /// Whether a failure counts only if another node has the port open. Otherwise a firewall may
-    /// admit only clients. The proxy could show that by its clients at a VIP, but neither a node's own
-    /// address nor a local program has such evidence.
-    pub fn needs_comparison(&self) -> bool {
-        matches!(self.way, Way::Node { .. }) || self.service.is_none()
+    /// admit only clients. At a VIP the clients show that, but an old version doesn't report those
+    /// of local programs.
+    fn needs_comparison(&self, has_old_version: bool) -> bool {
+        matches!(self.way, Way::Node { .. }) || has_old_version && self.service.is_none()
     }
 
     /// The id of the checked port. For a check of a node's own address the id leaves that address
     /// out, so that the same port can be compared between nodes.
     fn port(&self) -> PortId {
-        let is_own_address = matches!(self.way, Way::Node { .. });
-        let ip = if is_own_address {
-            Ipv4Addr::UNSPECIFIED.into()
-        } else {
-            self.address.ip()
+        let ip = match self.way {
+            Way::Node {
+                is_other_address: true,
+                ..
+            } => Ipv6Addr::UNSPECIFIED.into(),
+            Way::Node { .. } => Ipv4Addr::UNSPECIFIED.into(),
+            _ => self.address.ip(),
         };
         PortId::new(
             self.service.unwrap_or_default(),
@@ -87,8 +90,12 @@ pub enum Way {
         holder: Holder,
     },
     /// To a node's own address. `round` increases when checks through a VIP fail, which discards
-    /// the earlier results.
-    Node { member: MemberId, round: u64 },
+    /// the earlier results. `is_other_address`: it is not the address of the node's messages.
+    Node {
+        member: MemberId,
+        round: u64,
+        is_other_address: bool,
+    },
     /// Through a VIP to the next node of its ring. If the VIP `is_routed`, the packets use a tunnel
     /// between the nodes, which new clients don't use.
     Ring {
@@ -116,6 +123,8 @@ pub struct Check {
     pub delay: Duration,
     /// The time between two checks.
     pub interval: Duration,
+    /// What the checked node reports about the port. A change repeats the check at once.
+    pub listener: Option<ListenerState>,
 }
 
 /// The source address of a path check.
@@ -144,8 +153,13 @@ pub enum Outcome {
     Fails(FailureKind),
     /// The check fails, but doesn't count, because a firewall probably blocks only the check.
     /// Either real clients are served on that port, or the port is closed at every node's own
-    /// address, or one of the `local_ports` is closed on every node.
-    Blocked,
+    /// address.
+    Blocked {
+        /// The first of these two reasons applies.
+        are_clients_seen: bool,
+    },
+    /// The check fails, but doesn't count, because the port is [full](ListenerState::Full).
+    Full,
     /// Neither the address nor one of the backends behind it has answered. So the backends are at
     /// fault, and the path may work.
     NoBackend,
@@ -164,21 +178,35 @@ pub struct Host {
     pub default_routes: u8,
     /// The conntrack table is full, so this node's own kernel drops the checks.
     pub is_table_full: bool,
+    /// See [`Extension::listeners`](crate::Extension::listeners).
+    pub listeners: BTreeMap<u16, ListenerState>,
+    /// See [`Extension::other_address`](crate::Extension::other_address).
+    pub other_address: Option<IpAddr>,
 }
 
-/// The proxy's report about its clients, which can confirm or contradict a path check.
+/// The report about this node's clients, which can confirm or contradict a path check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Clients {
-    /// The number of connections and UDP sessions since the start.
+    /// The number of the proxy's connections and UDP sessions since the start.
     pub total: u64,
-    /// Clients wait because a connection limit is reached. That can also make path checks fail.
-    pub is_full: bool,
     /// The ports to which clients on other machines have connected since the last report. Filled
     /// only while [`Paths::watches_clients`].
     pub served: BTreeSet<PortId>,
 }
 
 impl PathCheckSettings {
+    /// The checked ports at a node's own address. The kernel forwards path checks there, too.
+    pub(crate) fn at_node(&self, ip: IpAddr) -> impl Iterator<Item = SocketAddr> {
+        let forwarded = self
+            .listen
+            .iter()
+            .filter(move |at| self.is_forwarded && at.is_ipv4() == ip.is_ipv4());
+        let forwarded = forwarded.map(move |at| SocketAddr::new(ip, at.port()));
+        addresses_at(ip, &self.listeners)
+            .chain(forwarded)
+            .take(PORTS_PER_SERVICE)
+    }
+
     /// The checked ports of the service on the first IPv4 and the first IPv6 address at which a VIP
     /// has it.
     pub fn frontends(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
@@ -193,14 +221,10 @@ impl PathCheckSettings {
 }
 
 impl VipSettings {
-    /// The checked `local_ports` on the first IPv4 and the first IPv6 address. Only a VIP with
-    /// `active = "all"` has some, because there a closed port on any node costs clients.
-    pub(crate) fn checked_local_ports(&self) -> impl Iterator<Item = SocketAddr> {
-        let first = |is_ipv4| self.addresses.iter().find(|ip| ip.is_ipv4() == is_ipv4);
-        let ips = [first(true), first(false)].into_iter().flatten();
-        ips.filter(|_| self.is_all_active).flat_map(|ip| {
-            let ports = self.local_ports.iter().take(PORTS_PER_SERVICE);
-            ports.map(|port| SocketAddr::new(*ip, *port))
+    /// Whether a node with these `listeners` is full at a port that this VIP's clients may use.
+    pub(crate) fn has_full_port(&self, listeners: &BTreeMap<u16, ListenerState>) -> bool {
+        listeners.iter().any(|(port, state)| {
+            *state == ListenerState::Full && (self.has_service || self.local_ports.contains(port))
         })
     }
 }

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::{Check, Clients, Host, Outcome, Path, Source, VIP_INTERVAL, Way};
 use crate::members::Members;
-use crate::model::{Abilities, Findings, Holder, MemberId, PortId, Time, Verdict, VipId};
+use crate::model::{
+    Abilities, FailureKind, Findings, Holder, ListenerState, MemberId, PortId, Time, Verdict, VipId,
+};
 
 /// A token bucket decides whether a node is *busy*, that is, has more clients than a path check
 /// would bring. Each client connection adds [`VIP_INTERVAL`] to the bucket, and it drains in real
@@ -38,21 +40,33 @@ struct Entry {
     number: u64,
     check: Check,
     outcome: Option<Outcome>,
-    /// A failure of this check doesn't count; see [`Outcome::Blocked`].
-    is_blocked: bool,
+    /// Set to [`Outcome::Blocked`] while a failure of this check doesn't count.
+    blocked: Option<Outcome>,
 }
 
 impl Entry {
+    /// Stores a result, with regard to what the checked node reports about the port.
+    fn record(&mut self, outcome: Outcome) {
+        let is_own_address = matches!(self.check.path.way, Way::Node { .. });
+        self.outcome = Some(match (outcome, self.check.listener) {
+// A port that was closed before stays so. Otherwise a client who fills it would make this
+// node look better than the others.
+(Outcome::Fails(_), Some(ListenerState::Full)) if is_own_address && self.fails() => outcome,
+(Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full)) => Outcome::Full,
+// The refusal has passed the firewall.
+(Outcome::Fails(FailureKind::Refused), Some(ListenerState::OnlyAtVip))
+// The checks through the VIP report the faults of backends.
+| (Outcome::Lossy | Outcome::NoBackend, _) if is_own_address => Outcome::Works,
+_ => outcome,
+});
+    }
+
     fn fails(&self) -> bool {
         matches!(self.outcome, Some(Outcome::Fails(_)))
     }
 
     fn counted_outcome(&self) -> Option<Outcome> {
-        if self.is_blocked && self.fails() {
-            Some(Outcome::Blocked)
-        } else {
-            self.outcome
-        }
+        self.blocked.filter(|_| self.fails()).or(self.outcome)
     }
 }
 
@@ -71,7 +85,10 @@ pub struct Paths {
     /// When another node last reported that it checks this node's ports, or when this node was last
     /// ineligible. The wait of [`CHECKER_TIME`] begins then.
     checked_at: Time,
-    pub(crate) clients: Clients,
+    /// [`Clients::total`] of the last report.
+    total_clients: u64,
+    /// When a local program last began to listen at a port that had no listener.
+    pub(crate) listener_opened_at: Option<Time>,
     /// When the token bucket of [`BUSY_TIME`] will be empty.
     paid_until: Time,
 }
@@ -84,28 +101,54 @@ impl Paths {
             .filter_map(|(path, entry)| Some((path, entry.counted_outcome()?)))
     }
 
+    /// The [blocked](Outcome::Blocked) checks that a rule in a firewall would repair, each with whether
+    /// clients are seen there. A forward chain may rightly admit only the clients of a VIP.
+    pub fn blocked(&self) -> impl Iterator<Item = (&Path, bool)> {
+        self.entries.iter().filter_map(|(path, entry)| {
+            let Outcome::Blocked { are_clients_seen } = entry.counted_outcome()? else {
+                return None;
+            };
+            let has_listener = entry.check.backends.is_empty()
+                && entry.check.listener != Some(ListenerState::Missing);
+            has_listener.then_some((path, are_clients_seen))
+        })
+    }
+
     pub(crate) fn record(&mut self, number: u64, outcome: Outcome) {
         if let Some(entry) = self
             .entries
             .values_mut()
             .find(|entry| entry.number == number)
         {
-            entry.outcome = Some(outcome);
+            entry.record(outcome);
         }
     }
 
-    /// Whether the proxy has to report the ports on which it accepts clients. That is so while
+    /// Whether the driver has to report the ports at which clients arrive. That is so while
     /// another node's path check of this node fails, and no real client has shown yet that the port
     /// works.
     pub fn watches_clients(&self) -> bool {
         !self.failing_ports.is_subset(&self.abilities.served_ports)
     }
 
-    /// Records the proxy's report about its clients. Returns whether this node's advertisement
+    /// Records the facts about this machine. Returns whether this node's advertisement changes.
+    pub(crate) fn record_host(&mut self, host: Host, now: Time) -> bool {
+        let before = std::mem::replace(&mut self.host, host);
+        let mut missing = before
+            .listeners
+            .iter()
+            .filter(|(_, state)| **state == ListenerState::Missing);
+        if missing.any(|(port, state)| self.host.listeners.get(port) != Some(state)) {
+            self.listener_opened_at = Some(now);
+        }
+        before.listeners != self.host.listeners
+    }
+
+    /// Records the report about the clients. Returns whether this node's advertisement
     /// changes.
-    pub(crate) fn record_clients(&mut self, clients: Clients, now: Time) -> bool {
+    pub(crate) fn record_clients(&mut self, clients: &Clients, now: Time) -> bool {
         let new =
-            u32::try_from(clients.total.saturating_sub(self.clients.total)).unwrap_or(u32::MAX);
+            u32::try_from(clients.total.saturating_sub(self.total_clients)).unwrap_or(u32::MAX);
         self.paid_until =
             self.paid_until.max(now) + VIP_INTERVAL.saturating_mul(new).min(BUSY_TIME * 3);
         self.paid_until = self.paid_until.min(now + BUSY_TIME * 3);
@@ -114,7 +157,7 @@ impl Paths {
         self.abilities
             .served_ports
             .extend(clients.served.intersection(&self.failing_ports));
-        self.clients = clients;
+        self.total_clients = clients.total;
         self.abilities != before
     }
 
@@ -128,12 +171,17 @@ impl Paths {
                 Some(entry) if entry.check == check => entry,
                 known => {
                     self.last_number += 1;
-                    Entry {
+                    let outcome = known.and_then(|entry| entry.outcome);
+                    let mut entry = Entry {
                         number: self.last_number,
                         check,
-                        outcome: known.and_then(|entry| entry.outcome),
-                        is_blocked: false,
+                        outcome,
+                        blocked: None,
+                    };
+                    if let Some(outcome) = outcome {
+                        entry.record(outcome);
                     }
+                    entry
                 }
             };
             self.entries.insert(entry.check.path, entry);
@@ -151,31 +199,31 @@ impl Paths {
     pub(crate) fn evaluate(&mut self, own: OwnRole, members: &Members, now: Time) -> bool {
         let before = (self.abilities.clone(), self.findings.clone());
         self.update_abilities(own, members, now);
-        let others = || {
-            members
-                .responsive(now)
-                .map(|(id, member)| (id, &member.advertisement().abilities))
-        };
+        let has_old_version = members.has_old_version(now);
         for (path, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.fails()) {
             let port = path.port();
-            entry.is_blocked = if path.needs_comparison() {
-                let mut all = others()
-                    .chain([(own.me, &self.abilities)])
-                    .filter(|(id, _)| Some(*id) != path.member());
-                !all.any(|(_, node)| {
-                    !node.awaits_check
-                        && node
-                            .closed_ports
-                            .as_ref()
-                            .is_some_and(|closed| !closed.contains(&port))
-                })
+            let others = members
+                .responsive(now)
+                .map(|(id, member)| (id, &member.advertisement().abilities));
+            let mut nodes = others.chain([(own.me, &self.abilities)]);
+            let are_clients_seen = !path.needs_comparison(has_old_version);
+            let is_blocked = if are_clients_seen {
+                // The clients of any node show that this check is blind. Otherwise a node that happens to
+                // get none would lose its share, and so never get one.
+                entry.check.listener != Some(ListenerState::Missing)
+                    && nodes.any(|(_, node)| node.served_ports.contains(&port))
             } else {
-                others().any(|(id, node)| {
-                    Some(id) == path.member() && node.served_ports.contains(&port)
+                !nodes.any(|(id, node)| {
+                    let is_open = node
+                        .closed_ports
+                        .as_ref()
+                        .is_some_and(|closed| !closed.contains(&port));
+                    Some(id) != path.member() && !node.awaits_check && is_open
                 })
             };
+            entry.blocked = is_blocked.then_some(Outcome::Blocked { are_clients_seen });
         }
-        self.findings = self.find();
+        self.findings = self.find(has_old_version);
         (&self.abilities, &self.findings) != (&before.0, &before.1)
     }
 
@@ -235,7 +283,7 @@ impl Paths {
         self.entries.iter().filter(|_| !self.host.is_table_full)
     }
 
-    fn find(&self) -> Findings {
+    fn find(&self, has_old_version: bool) -> Findings {
         let fails_through_router = self
             .entries
             .iter()
@@ -247,7 +295,8 @@ impl Paths {
                 continue;
             };
             let is_own_address = matches!(path.way, Way::Node { .. });
-            if entry.fails() && !path.needs_comparison() && failed_checks.len() < MOST_FINDINGS {
+            let needs_comparison = path.needs_comparison(has_old_version);
+            if entry.fails() && !needs_comparison && failed_checks.len() < MOST_FINDINGS {
                 failed_checks.push((member, path.port()));
             }
             // A routed VIP's ring uses a tunnel, which new clients don't need. So a failed check
@@ -259,7 +308,7 @@ impl Paths {
                 let (outcomes, closed) = by_member.entry(member).or_default();
                 outcomes.push((path.address.ip(), entry.outcome));
                 if entry.fails()
-                    && (path.needs_comparison() || !entry.is_blocked)
+                    && (needs_comparison || entry.blocked.is_none())
                     && closed.len() < MOST_FINDINGS
                 {
                     closed.insert(path.port());
@@ -288,7 +337,10 @@ impl Paths {
                 continue;
             };
             let (_, outcomes) = holds.entry(leader).or_insert((holder, Vec::new()));
-            outcomes.push((path.address.ip(), entry.counted_outcome()));
+            let outcome = entry
+                .counted_outcome()
+                .filter(|outcome| *outcome != Outcome::Full);
+            outcomes.push((path.address.ip(), outcome));
             // A node that still has the VIP itself can't check services that the kernel forwards.
             // Its other checks don't prove that the holder works, so add a missing result: the
             // verdict can then be `Down`, but not `Up`.
@@ -314,8 +366,13 @@ fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     };
     // `Lossy` counts as working, and so moves no VIP: a backend that has just died causes the same
     // loss.
-    let working = [Outcome::Works, Outcome::Lossy, Outcome::Blocked].map(Some);
-    let working: BTreeSet<IpAddr> = working.into_iter().flat_map(with).collect();
+    let working = outcomes.iter().filter(|(_, outcome)| {
+        matches!(
+            outcome,
+            Some(Outcome::Works | Outcome::Lossy | Outcome::Blocked { .. } | Outcome::Full)
+        )
+    });
+    let working: BTreeSet<IpAddr> = working.map(|(ip, _)| *ip).collect();
     // A former holder can't check a VIP while it still has the address. If the address is removed
     // just as the checks begin, the first ones are `Impossible` and the later ones work. The
     // verdict waits until the first ones have been repeated.

@@ -4,8 +4,7 @@
 //! A firewall can admit clients and not nodes, and the fault can be on the node that checks. So a
 //! failure never leaves a VIP without a holder, and one fault moves it only once:
 //!
-//! * All nodes that check the holder have to fail. A holder that has reached a limit of connections
-//!   stays.
+//! * All nodes that check the holder have to fail. A failure at a full port doesn't count.
 //! * The successor must not lack anything by `comparison`, nor have the ports closed that have just
 //!   closed on the holder.
 //! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until
@@ -95,7 +94,7 @@ impl PathPolicy {
             }
         });
         self.has_succeeded |= verdict == Verdict::Up;
-        let fails = verdict == Verdict::Down && !node.paths.clients.is_full;
+        let fails = verdict == Verdict::Down;
         self.fails_since = fails.then(|| self.fails_since.unwrap_or(now));
         // After this node has handed the VIP over, watch the checks of the next holder. If they
         // succeed, the move has helped.
@@ -109,7 +108,12 @@ impl PathPolicy {
         if verdicts.is_some_and(|verdicts| verdicts.contains(&Verdict::Up)) {
             self.resolve();
         }
-        if std::mem::replace(&mut self.was_worse, is_worse) && !is_worse {
+        // The restart of a local program can be over before a comparison has found this node worse.
+        let has_restarted = node
+            .paths
+            .listener_opened_at
+            .is_some_and(|at| now.since(at) < UNRELATED_TIME);
+        if std::mem::replace(&mut self.was_worse, is_worse) && !is_worse || has_restarted {
             self.failure = None;
         }
     }

@@ -315,11 +315,19 @@ impl RingView {
         let Some(joined_at) = self.joined_at.filter(|_| role.is_candidate) else {
             return false;
         };
-        // Only nodes with a share are compared, so a check that fails everywhere takes no share.
-        let is_worse = role.is_worse
-            || serving
-                .iter()
-                .any(|other| other.vip.failed_checks < role.failed_checks);
+        // Only nodes with a share are compared, so a fault that all of them have takes no share.
+        let faults = |failed_checks: u8, listeners| {
+            let failed_checks = vip.has_local_ports().then_some(failed_checks);
+            (failed_checks, vip.has_full_port(listeners))
+        };
+        let own = faults(role.failed_checks, &node.paths.host.listeners);
+        let is_better = |other: &Other<'_>| {
+            let member = members.get(other.id);
+            member.is_some_and(|member| {
+                faults(other.vip.failed_checks, member.advertisement().listeners()) < own
+            })
+        };
+        let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {
             // If no other node serves, a worse holder is better than none. A holder announces its
             // route in any case.

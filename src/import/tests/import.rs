@@ -1241,6 +1241,7 @@ const ONLY_IN_CHINTHE: &[&str] = &[
     "vip.notify_timeout",
     "vip.active",
     "vip.spread_by",
+    "vip.path_check",
     "vip.announce",
     "vip.placement",
     "vip.preempt_damping",

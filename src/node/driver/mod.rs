@@ -275,6 +275,9 @@ impl Driver {
             let mut announcements = Vec::new();
             for report in reports {
                 match report {
+                    Report::ServedPorts(ref ports) => {
+                        self.services.paths.served_local_ports.clone_from(ports);
+                    }
                     Report::DroppingChains(ref chains) => {
                         self.services.paths.dropping_chains.clone_from(chains);
                     }
@@ -404,8 +407,9 @@ impl Driver {
         let now = clock::now();
         inputs.extend(self.services.paths.read_host(
             &self.core,
-            &self.node.config,
+            &self.node,
             &self.services.proxy,
+            &self.services.forwarding,
             now,
         ));
         self.handle_all(inputs);
@@ -762,6 +766,13 @@ impl Driver {
     /// machine may stay silent until it gets an ARP or ND probe.
     fn look_for_causes(&mut self) {
         let now = clock::now();
+        if let Some(is_on) =
+            self.services
+                .paths
+                .take_watch_order(&self.core, &self.node.config, now)
+        {
+            self.guard.order(&Order::WatchClients(is_on));
+        }
         if self.services.paths.are_chains_due(&self.core, now) {
             self.guard.order(&Order::ListDroppingChains);
         }

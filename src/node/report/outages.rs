@@ -1,11 +1,14 @@
-//! Whether a service has an outage, derived from the holders of its VIPs and the problems of all
+//! Whether a service or a local program has an outage, derived from the holders of its VIPs and the problems of all
 //! nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use chinthe_config::{self as config, Config};
 use chinthe_core::paths::addresses_at;
-use chinthe_report::status::{CheckedPath, Outage, PathError, PathFault, Problem, Vip};
+use chinthe_report::status::{
+    CheckedPath, Outage, PathError, PathFault, Problem, Verdict, Vip, local_port_name,
+};
 
 /// The outage of a service, if it has one. `problems` has each problem with the node that sees it.
 pub(super) fn of_service(
@@ -29,58 +32,118 @@ pub(super) fn of_service(
         .map(|vip| &vip.name)
         .collect();
     let vips: Vec<_> = vips.iter().filter(|vip| used.contains(&vip.name)).collect();
-    // A problem is an outage only on a node that gets the service's clients; elsewhere it costs
-    // only redundancy. If the service listens at no VIP, every node gets clients.
+    if vips.iter().any(|vip| is_vacant(vip)) {
+        return Some(Outage::NoHolder);
+    }
+    at_vips(&service.name, &vips, problems)
+}
+
+/// The outages of a VIP's local programs, for [`Vip::outages`].
+pub(super) fn of_programs(
+    configured: &config::Vip,
+    config: &Config,
+    vip: &Vip,
+    problems: &[(&str, &Problem)],
+) -> BTreeMap<String, Outage> {
+    if problems.is_empty() || vip.holder.is_none() {
+        return BTreeMap::new();
+    }
+    let of_port = |port: &u16| {
+        let name = local_port_name(*port);
+        at_vips(&name, &[vip], problems).map(|outage| (name, outage))
+    };
+    let outages: BTreeMap<_, _> = vip.local_ports.iter().filter_map(of_port).collect();
+    if !outages.is_empty() {
+        return outages;
+    }
+    // Open ports outweigh the check of a process or of another port, which may be another program's.
+    let has_open_ports = !vip.local_ports.is_empty()
+        && (vip
+            .path_checks
+            .values()
+            .any(|verdict| *verdict == Verdict::Up)
+            || vip.own_path_checks.values().any(|works| *works));
+    let failing = config.checks.iter().filter(|check| {
+        let fails_on = |node: &String| {
+            problems.iter().any(|(seen_by, problem)| {
+seen_by == node && matches!(problem, Problem::CheckFails { check: name, .. } if *name == check.name)
+})
+        };
+        configured.program_checks.contains(&check.id)
+            && (configured.has_port_of(check) || !has_open_ports)
+            && serving_nodes(vip).all(fails_on)
+    });
+    failing
+        .map(|check| (check.name.clone(), Outage::CheckFails))
+        .collect()
+}
+
+/// The outage of the service or local port with this name, at VIPs that all have a holder.
+fn at_vips(name: &str, vips: &[&Vip], problems: &[(&str, &Problem)]) -> Option<Outage> {
+    // A problem is an outage only on a node that gets clients; elsewhere it costs only redundancy. If
+    // a service listens at no VIP, every node gets clients.
     let gets_clients =
         |node: &str| vips.is_empty() || vips.iter().any(|vip| vip.share_of(node) > 0.0);
-
-    let mut outages = BTreeSet::new();
-    if vips.iter().any(|vip| is_vacant(vip)) {
-        outages.insert(Outage::NoHolder);
-    }
-    // The nodes whose path checks fail, grouped by the VIP, its holder and the checked address.
-    let mut failing = BTreeMap::<_, BTreeSet<_>>::new();
-    for &(node, problem) in problems {
-        match problem {
-            Problem::ServiceWithoutBackend { service: name, .. }
-                if *name == service.name && gets_clients(node) =>
-            {
-                outages.insert(Outage::NoBackend);
-            }
-            Problem::ServiceSilent { service: name }
-                if *name == service.name && gets_clients(node) =>
-            {
-                outages.insert(Outage::SilentBackends);
-            }
-            Problem::PathFails {
-                fault:
-                    PathFault::Check {
-                        service: name,
-                        address,
-                        path: CheckedPath::Vip { vip, member },
-                        error: PathError::Refused | PathError::Unreachable | PathError::Silent,
-                    },
-            } if *name == service.name => {
-                failing
-                    .entry((vip, member, address))
-                    .or_default()
-                    .insert(node);
-            }
-            _ => {}
-        }
-    }
-    for ((name, member, _), nodes) in failing {
-        let is_closed = |vip: &&Vip| {
-            let is_checked_there = vip.name == *name && vip.holder.as_ref() == Some(member);
-            is_checked_there
-                && vip
-                    .path_checks
-                    .keys()
-                    .all(|checker| nodes.contains(&**checker))
+    let of_nodes = problems.iter().filter_map(|(node, problem)| {
+        let (service, outage) = match problem {
+            Problem::ServiceWithoutBackend { service, .. } => (service, Outage::NoBackend),
+            Problem::ServiceSilent { service } => (service, Outage::SilentBackends),
+            Problem::PortFull { service } => (service, Outage::Full),
+            _ => return None,
         };
-        if vips.iter().any(is_closed) {
-            outages.insert(Outage::PortClosed);
+        (service == name && gets_clients(node)).then_some(outage)
+    });
+    let mut failed = BTreeMap::<SocketAddr, BTreeSet<_>>::new();
+    for &(checker, problem) in problems {
+        if let Problem::PathFails {
+            fault:
+                PathFault::Check {
+                    service,
+                    address,
+                    path,
+                    error,
+                },
+        } = problem
+            && service == name
+            && !matches!(error, PathError::Lossy | PathError::NoBackend)
+        {
+            failed.entry(*address).or_default().insert((checker, path));
         }
     }
-    outages.first().copied()
+    let has_closed_port = failed
+        .values()
+        .any(|failed| vips.iter().any(|vip| is_closed(vip, failed)));
+    of_nodes
+        .chain(has_closed_port.then_some(Outage::PortClosed))
+        .min()
+}
+
+/// Whether a port is closed on all nodes that serve a VIP. `failed` has its failed path checks,
+/// each with the node that runs it.
+fn is_closed(vip: &Vip, failed: &BTreeSet<(&str, &CheckedPath)>) -> bool {
+    let fails_by_router = failed
+        .iter()
+        .any(|(_, path)| matches!(path, CheckedPath::Router { .. }));
+    serving_nodes(vip).all(|node| {
+        let of_node = failed.iter().filter(|(_, path)| match path {
+            CheckedPath::Vip { vip: name, member } => *name == vip.name && member == node,
+            CheckedPath::Tunnel { vip: name, member } => {
+                fails_by_router && *name == vip.name && member == node
+            }
+            _ => false,
+        });
+        let checkers: BTreeSet<&str> = of_node.map(|(checker, _)| *checker).collect();
+        let do_all_agree = vip
+            .path_checks
+            .keys()
+            .all(|checker| checkers.contains(&**checker));
+        !checkers.is_empty() && (do_all_agree || vip.holder.as_ref() != Some(node))
+    })
+}
+
+/// The nodes that get a VIP's new clients.
+fn serving_nodes(vip: &Vip) -> impl Iterator<Item = &String> {
+    vip.shares
+        .keys()
+        .chain(vip.holder.as_ref().filter(|_| vip.shares.is_empty()))
 }

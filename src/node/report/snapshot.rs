@@ -78,11 +78,17 @@ impl Snapshot {
             cluster.nodes.len().max(cluster.seeds.len())
         };
         let published = self.cluster.connections(&self.core, self.now);
-        let vips: Vec<_> = config
-            .vips
-            .iter()
-            .filter_map(|vip| self.vip(vip, &published))
-            .collect();
+        let mut problems = self.cluster.problems(&self.core, self.now);
+        problems.extend(
+            own.iter()
+                .map(|problem| (&*self.node.identity.name, problem)),
+        );
+        let with_outages = |configured| {
+            let mut vip = self.vip(configured, &published)?;
+            vip.outages = outages::of_programs(configured, config, &vip, &problems);
+            Some(vip)
+        };
+        let vips: Vec<_> = config.vips.iter().filter_map(with_outages).collect();
         let nodes_up = self.nodes_up();
         let stopped_nodes = self.stopped_nodes(&nodes_up);
         let drained_nodes = nodes_up
@@ -103,7 +109,13 @@ impl Snapshot {
             .into(),
             majority: self.majority(),
             members: self.members(),
-            services: self.services(counters, &vips, own, &connections::sum(published.values())),
+            services: self.services(
+                counters,
+                &vips,
+                own,
+                &problems,
+                &connections::sum(published.values()),
+            ),
             vips,
             checks: config
                 .checks
@@ -411,9 +423,6 @@ impl Snapshot {
         if let Some(own) = self.local_connections.get(&vip.id) {
             local_connections.insert(identity.name.clone(), *own);
         }
-        let own_path_checks = paths::results(core, vip.id)
-            .into_iter()
-            .filter_map(|(service, works)| Some((core.service(service)?.name().to_owned(), works)));
         Some(status::Vip {
             name: vip.name.clone(),
             addresses: vip.addresses.iter().map(address).collect(),
@@ -439,7 +448,8 @@ impl Snapshot {
             damped: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
-            own_path_checks: own_path_checks.collect(),
+            own_path_checks: paths::results(core, vip.id),
+            outages: BTreeMap::new(),
             candidates: self.explainer().candidates(vip),
             draining_connections: election.draining_connections(),
             shares: serving
@@ -500,18 +510,14 @@ impl Snapshot {
         counters: &Counters,
         vips: &[status::Vip],
         own: &[Problem],
+        problems: &[(&str, &Problem)],
         others: &Connections,
     ) -> Vec<status::Service> {
         let config = &self.node.config;
-        let mut problems = self.cluster.problems(&self.core, self.now);
-        problems.extend(
-            own.iter()
-                .map(|problem| (&*self.node.identity.name, problem)),
-        );
         let own: BTreeSet<_> = own.iter().collect();
         let enabled = config.services.iter().filter_map(|service| {
             Some(status::Service {
-                outage: outages::of_service(service, config, vips, &problems),
+                outage: outages::of_service(service, config, vips, problems),
                 ..self.service(service, counters, others, &own)?
             })
         });

@@ -478,22 +478,12 @@ impl Forwarding {
                 address,
             })
         });
-        // Services with the same VIP and the same backend share their source ports.
-        let ports = |count: &Count| (count.frontend.ip(), count.backend);
-        let mut used = BTreeMap::new();
-        for count in &self.state.counts {
-            *used.entry(ports(count)).or_insert(0) += count.open as usize;
-        }
-        let crowded = self
-            .own_counts()
-            .filter(|count| used[&ports(count)] >= CROWDED)
-            .filter_map(|count| {
-                let (_, backend) = self.owners.get(&(count.frontend, count.backend))?;
-                Some(Problem::FewSourcePorts {
-                    backend: core.backend(*backend)?.into(),
-                    vip: count.frontend.ip(),
-                })
-            });
+        let crowded = self.crowded_backends().filter_map(|(_, backend, vip)| {
+            Some(Problem::FewSourcePorts {
+                backend: core.backend(backend)?.into(),
+                vip,
+            })
+        });
         let obstructed = self
             .obstructions
             .iter()
@@ -513,6 +503,23 @@ impl Forwarding {
             .chain(on_nodes)
             .chain(crowded)
             .collect()
+    }
+
+    /// The backends that have few source ports left at an address of a VIP.
+    pub(super) fn crowded_backends(&self) -> impl Iterator<Item = (ServiceId, BackendId, IpAddr)> {
+        // Services with the same VIP and the same backend share their source ports.
+        let ports = |count: &Count| (count.frontend.ip(), count.backend);
+        let mut used = BTreeMap::new();
+        for count in &self.state.counts {
+            *used.entry(ports(count)).or_insert(0) += count.open as usize;
+        }
+        let crowded = self
+            .own_counts()
+            .filter(move |count| used[&ports(count)] >= CROWDED);
+        crowded.filter_map(|count| {
+            let &(service, backend) = self.owners.get(&(count.frontend, count.backend))?;
+            Some((service, backend, count.frontend.ip()))
+        })
     }
 
     /// The forwarder's socket. It becomes readable when a report has arrived or the forwarder has

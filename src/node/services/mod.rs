@@ -7,6 +7,7 @@ pub(crate) mod listeners;
 pub(crate) mod paths;
 #[cfg(test)]
 mod pool_tests;
+mod ports;
 mod worker_watch;
 
 use std::collections::BTreeMap;

@@ -3,17 +3,25 @@
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use super::forwarding::Forwarding;
+use super::ports::{Ports, Sample};
+use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Source, Way};
-use chinthe_core::{Core, Holder, Input, PathFailure, PortId, Reason, ServiceId, Time, VipId};
+use chinthe_core::{
+    Core, Holder, Input, ListenerState, PathFailure, PortId, Reason, ServiceId, Time, VipId,
+};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
+use chinthe_privileged::probes::tcp_listeners;
 use chinthe_proxy::Proxy;
-use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem};
+use chinthe_report::status::{
+    CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
+};
 use chinthe_wire::{any_address, path_check, spread_check};
 
 /// How often the fill level of the conntrack table is read, and the routes for path checks are
@@ -22,6 +30,8 @@ const HOST_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the results of the path checks are searched for a failure, which makes the guard list
 /// the firewall's chains.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
+/// How often the guard is asked for the clients at `local_ports` while a check of this node fails.
+const WATCH_INTERVAL: Duration = Duration::from_millis(80);
 /// How often the firewall's chains are read while a check of this node fails.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -36,8 +46,13 @@ pub(crate) struct Paths {
     pub(crate) dropping_chains: Vec<String>,
     search_due: Time,
     chains_due: Time,
-    /// The ports of the services with a path check, such as `80/tcp`.
-    ports: BTreeSet<String>,
+    ports: Ports,
+    /// A port of `local_ports` has no listener, which explains a failed check without a firewall.
+    lacks_listener: bool,
+    /// When the guard was last asked for the clients at `local_ports`; `None` if it doesn't record them.
+    watched_at: Option<Time>,
+    /// The guard's reply, until the core has it.
+    pub(crate) served_local_ports: Vec<SocketAddr>,
 }
 
 impl Paths {
@@ -46,8 +61,11 @@ impl Paths {
     pub(crate) fn read_host(
         &mut self,
         core: &Core,
-        config: &Config,
+        Node {
+            config, identity, ..
+        }: &Node,
         proxy: &Proxy,
+        forwarding: &Forwarding,
         now: Time,
     ) -> Vec<Input> {
         let is_due = now >= self.host_due;
@@ -55,36 +73,67 @@ impl Paths {
         if is_due {
             self.full_table = full_table();
             self.host_due = now + HOST_INTERVAL;
-            let checked = config.services.iter().filter(|service| service.path_check);
-            self.ports = checked.flat_map(ports).collect();
-            let local_ports = config.vips.iter().flat_map(|vip| &vip.local_ports);
-            self.ports
-                .extend(local_ports.map(|port| format!("{port}/tcp")));
-            let is_table_full = self.full_table.is_some();
+            let sample = Sample {
+                listeners: tcp_listeners().unwrap_or_default(),
+                loads: proxy.loads(),
+                crowded: forwarding
+                    .crowded_backends()
+                    .map(|(service, ..)| service)
+                    .collect(),
+            };
+            let listeners = self.ports.update(sample, config, now);
+            self.lacks_listener = listeners
+                .values()
+                .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
-                is_table_full,
+                is_table_full: self.full_table.is_some(),
+                listeners,
+                other_address: other_address(config, identity.address),
                 ..try_routes(core, config)
             }));
         }
         let is_watched = core.paths().watches_clients();
+        let local_ports = std::mem::take(&mut self.served_local_ports);
         if is_due || is_watched {
-            let (total, is_full) = proxy.load();
+            let total = proxy.loads().values().map(|(total, _)| total).sum();
             // Ignore clients on this machine: they don't prove that the firewall lets remote
             // clients in.
             let clients = proxy.watch_clients(is_watched).into_iter();
             let remote = clients.filter(|(_, client, at)| {
                 *client != at.ip() && source_for(*client) != Some(*client)
             });
+            let local = local_ports
+                .into_iter()
+                .map(|at| PortId::new(ServiceId::default(), at));
             let served = remote
                 .map(|(service, _, at)| PortId::new(service, at))
+                .chain(local)
                 .collect();
-            inputs.push(Input::Clients(Clients {
-                total,
-                is_full,
-                served,
-            }));
+            inputs.push(Input::Clients(Clients { total, served }));
         }
         inputs
+    }
+
+    /// Whether the guard has to record the clients at `local_ports`, if an order about that is due.
+    pub(crate) fn take_watch_order(
+        &mut self,
+        core: &Core,
+        config: &Config,
+        now: Time,
+    ) -> Option<bool> {
+        if !core.paths().watches_clients()
+            || config.vips.iter().all(|vip| vip.local_ports.is_empty())
+        {
+            return self.watched_at.take().map(|_| false);
+        }
+        if self
+            .watched_at
+            .is_some_and(|at| now.since(at) < WATCH_INTERVAL)
+        {
+            return None;
+        }
+        self.watched_at = Some(now);
+        Some(true)
     }
 
     /// Whether the guard has to read the firewall's chains now.
@@ -93,11 +142,14 @@ impl Paths {
             return false;
         }
         self.search_due = now + SEARCH_INTERVAL;
-        let has_own_failure = core
-            .paths()
-            .outcomes()
-            .any(|(_, outcome)| matches!(outcome, Outcome::Fails(_)));
-        if !has_own_failure && !core.is_unreachable() {
+        let misses_backend = |(path, outcome): (&Path, _)| {
+            matches!(
+                (path.way, outcome),
+                (Way::Backend { .. }, Outcome::Fails(_))
+            )
+        };
+        let has_other_cause = self.lacks_listener || core.paths().outcomes().any(misses_backend);
+        if has_other_cause || !core.is_unreachable() {
             self.dropping_chains = Vec::new();
             self.chains_due = now;
             return false;
@@ -114,25 +166,26 @@ impl Paths {
             .paths()
             .outcomes()
             .filter_map(|(path, outcome)| fault(path, outcome, core));
-        let blocked = core
-            .paths()
-            .outcomes()
-            .filter(|(_, outcome)| *outcome == Outcome::Blocked);
         let chains = Some(&self.dropping_chains[..]).filter(|chains| !chains.is_empty());
         let faults = failures.chain(chains.map(|chains| PathFault::Firewall {
             // Remove duplicate names, because the IPv4 and IPv6 tables have chains with the same
             // names.
             chains: BTreeSet::from_iter(chains).into_iter().cloned().collect(),
-            ports: self.ports.iter().cloned().collect(),
+            ports: Excerpt::default(),
         }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
-        problems.extend(blocked.filter_map(|(path, _)| {
-            Some(Problem::PathCheckBlocked {
-                service: checked_name(path, core)?,
-                address: path.address,
-                are_clients_seen: !path.needs_comparison(),
-            })
-        }));
+        problems.extend(self.ports.problems());
+        problems.extend(
+            core.paths()
+                .blocked()
+                .filter_map(|(path, are_clients_seen)| {
+                    Some(Problem::PathCheckBlocked {
+                        service: checked_name(path, core)?,
+                        address: path.address,
+                        are_clients_seen,
+                    })
+                }),
+        );
         problems.extend(core.vips().iter().filter_map(|vip| {
             Some(match vip.path_failure()? {
                 PathFailure::Unresolved => Problem::PathFails {
@@ -178,14 +231,6 @@ impl Paths {
     }
 }
 
-fn ports(service: &config::Service) -> impl Iterator<Item = String> {
-    let protocol = service.transport.as_str();
-    service
-        .listen
-        .iter()
-        .map(move |address| format!("{}/{protocol}", address.port()))
-}
-
 /// Converts a path check that the core has planned into an order for the `health` thread. `None` if
 /// a reload has removed its service.
 pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
@@ -195,6 +240,7 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
         backends,
         delay,
         interval,
+        ..
     } = check;
     let transport = match path.service {
         Some(id) => {
@@ -233,19 +279,19 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
     }
 }
 
-/// For each service of a VIP, whether this node's path checks of it pass.
-pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<ServiceId, bool> {
+/// For each service and local port of a VIP, by name, whether this node's path checks of it pass.
+pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     let mut results = BTreeMap::new();
     for (path, outcome) in core
         .paths()
         .outcomes()
-        .filter(|(_, outcome)| *outcome != Outcome::Impossible)
+        .filter(|(_, outcome)| !matches!(outcome, Outcome::Impossible | Outcome::Full))
     {
-        if let Some(service) = path.service
-            && matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
+        if matches!(path.way, Way::Vip { vip, .. } | Way::Ring { vip, .. } | Way::Router { vip } if vip == id)
+            && let Some(service) = checked_name(path, core)
         {
             *results.entry(service).or_insert(true) &=
-                matches!(outcome, Outcome::Works | Outcome::Blocked);
+                matches!(outcome, Outcome::Works | Outcome::Blocked { .. });
         }
     }
     results
@@ -255,13 +301,15 @@ pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<ServiceId, bool> {
 fn checked_name(path: &Path, core: &Core) -> Option<String> {
     match path.service {
         Some(id) => Some(core.service(id)?.name().into()),
-        None => Some("local_ports".into()),
+        None => Some(local_port_name(path.address.port())),
     }
 }
 
 fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
     let error = match outcome {
-        Outcome::Works | Outcome::Blocked | Outcome::Impossible => return None,
+        Outcome::Works | Outcome::Blocked { .. } | Outcome::Full | Outcome::Impossible => {
+            return None;
+        }
         Outcome::Lossy => PathError::Lossy,
         Outcome::NoBackend => PathError::NoBackend,
         Outcome::Fails(kind) => kind.into(),
@@ -323,14 +371,12 @@ fn try_routes(core: &Core, config: &Config) -> Host {
     let mut default_routes = BTreeSet::new();
     for vip in config.vips.iter().filter(has_ring) {
         let addresses: Vec<IpAddr> = vip.ips().collect();
+        let local = vip.path_check_settings();
         let checked = services
             .iter()
-            .flat_map(|service| service.frontends(&addresses))
-            .map(|at| at.ip());
-        let of_programs = vip
-            .ips()
-            .filter(|_| vip.active == Active::All && !vip.local_ports.is_empty());
-        for ip in checked.chain(of_programs).collect::<BTreeSet<_>>() {
+            .chain(&local)
+            .flat_map(|service| service.frontends(&addresses));
+        for ip in checked.map(|at| at.ip()).collect::<BTreeSet<_>>() {
             let by_default_route = source_for(spread_check::foreign_address(ip));
             let has_default_route = by_default_route.is_some();
             // On a node that doesn't hold the VIP, the lookup misses the VIP's own routes.
@@ -363,6 +409,20 @@ fn try_routes(core: &Core, config: &Config) -> Host {
         default_routes: default_routes.len() as u8,
         ..Host::default()
     }
+}
+
+/// This node's own address near the first VIP that has another IP version than `node_address`.
+fn other_address(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
+    let vips = config.vip_addresses();
+    let is_vip = |ip: &IpAddr| vips.contains(ip);
+    let vip = *vips
+        .iter()
+        .find(|ip| ip.is_ipv4() != node_address.is_ipv4())?;
+    let own = neighbours_of(vip)
+        .filter(|ip| !is_vip(ip))
+        .find_map(source_for)?;
+    let is_link_local = matches!(own, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    (!is_vip(&own) && !is_link_local).then_some(own)
 }
 
 /// The address that the kernel chooses for packets to `target`. `None` without a route.

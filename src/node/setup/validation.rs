@@ -157,6 +157,7 @@ fn reduce_to_witness(config: &mut Config) {
     config.checks.clear();
     for vip in &mut config.vips {
         vip.track.clear();
+        vip.path_check = false;
         vip.priority = config::PerNode::all(1);
     }
 }

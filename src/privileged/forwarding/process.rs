@@ -187,7 +187,11 @@ impl ForwarderProcess {
         if self.refusal.is_some() {
             return Ok(());
         }
-        if desired.frontends != self.reconciler.desired.frontends || self.rules.missing.is_some() {
+        let before = &self.reconciler.desired;
+        if desired.frontends != before.frontends
+            || desired.interfaces != before.interfaces
+            || self.rules.missing.is_some()
+        {
             self.rules.install(&desired);
         }
         self.reconciler

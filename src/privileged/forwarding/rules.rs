@@ -48,6 +48,7 @@ impl Rules {
         self.keeper
             .set_with_spare(Part::Forwarding, &table_name(desired), |name| {
                 let mut table = table::install(name, &desired.frontends);
+                table::add_node_checks(&mut table, &desired.frontends, &desired.interfaces);
                 table.optional = table::optional_rules(name).into();
                 vec![table]
             });

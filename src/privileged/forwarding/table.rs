@@ -17,7 +17,7 @@
 //!   client <───────────────────── track <─────────────────────── backend
 //! ```
 //!
-//! Each packet passes `track`, so that chain has only five rules. They lead to `unmatched`,
+//! Each packet passes `track`, so that chain has only six rules. They lead to `unmatched`,
 //! `too_early`, `reopened` and `ending`.
 //!
 //! The backend replies to the VIP, so its reply reaches the node that holds the VIP at that time.
@@ -50,8 +50,8 @@ use std::time::Duration;
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, Key, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName, element, pair,
 };
-use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Rule};
-use crate::netlink::{Attributes, Version, ip_address, octets};
+use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Meta, Rule, interface_name};
+use crate::netlink::{Attributes, Version, address_and_port, octets, read_address_and_port};
 use chinthe_wire::path_check;
 
 use super::conntrack::IPS_ASSURED;
@@ -67,6 +67,12 @@ pub(super) const CLIENT_ENDED: u32 = 1 << 29;
 const BACKEND_ENDED: u32 = 1 << 30;
 /// Both bits of the conntrack mark: the connection has ended in both directions.
 pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
+
+/// The bits of the conntrack mark for a path check of this node's own address. With [`ENDED`] it is
+/// never counted or replicated.
+const NODE_CHECK: u32 = ENDED | 1 << 28;
+/// Among how many backends such checks alternate.
+const CHECKED_BACKENDS: usize = 16;
 
 /// Bits of [`Ct::Events`], which select the conntrack events of a connection. Each event costs
 /// about as much as a packet, so a short connection causes only two: at its completed handshake,
@@ -206,6 +212,87 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     batch
 }
 
+/// Adds the rules that forward path checks of this node's own addresses, so that other nodes can
+/// test its forward chains before it holds a VIP. They apply only on the VIPs' `interfaces`. A
+/// stranger can imitate a check, so no handshake can complete.
+pub(super) fn add_node_checks(
+    batch: &mut Batch,
+    frontends: &[Frontend],
+    interfaces: &BTreeSet<String>,
+) {
+    batch.add_chain(
+        "node_check",
+        "DNAT for a path check of this node's own address",
+    );
+    let is_marked = |rule: Rule| {
+        rule.load_ct(Ct::Mark, 0)
+            .has_all(&NODE_CHECK.to_ne_bytes())
+            .ct_has(Ct::Status, IPS_DST_NAT)
+    };
+    let is_check = |version: Version, rule| {
+        let ports = path_check::PORTS;
+        let near = version.ttl(rule).within(
+            &[path_check::HOP_LIMIT - MAX_HOPS],
+            &[path_check::HOP_LIMIT],
+        );
+        near.load(Header::Transport, 0, 2, 0)
+            .within(&ports.start().to_be_bytes(), &ports.end().to_be_bytes())
+    };
+    let mut ports = BTreeSet::new();
+    for frontend in frontends {
+        let address = frontend.address;
+        let version = Version::of(address.ip());
+        let turns = turns(frontend.usable_backends().take(CHECKED_BACKENDS));
+        if !turns.is_empty() && ports.insert((address.is_ipv4(), address.port())) {
+            let backends = batch.add_anonymous_map(Key::Number, version.with_port(), &turns);
+            let to_port = tcp_packet(version)
+                .destination_port_is(address.port())
+                .mark(NODE_CHECK);
+            let backend = to_port
+                .load_next(turns.len() as u32)
+                .look_up_in(backends, 0);
+            batch.add_rule("node_check", &backend.dnat(version));
+        }
+    }
+    for version in Version::ALL {
+        for name in interfaces {
+            let syn = version
+                .packet()
+                .only_first_syn()
+                .meta_is(Meta::InputInterface, &interface_name(name));
+            let to_node = version
+                .destination(is_check(version, syn))
+                .not_in_set(&version.named("vips"));
+            batch.add_rule(
+                "to_backend",
+                &to_node.only_to_this_host().jump("node_check"),
+            );
+        }
+        let source = is_marked(is_check(version, tcp_packet(version)))
+            .load_ct(version.original_destination, 0);
+        batch.add_rule("from_vip", &source.snat(version, false));
+    }
+    // Conntrack has seen the ACK before any chain, so the entry's state doesn't show the handshake.
+    let later = is_marked(Rule::new())
+        .only_tcp()
+        .load_tcp_flags()
+        .has_none(&[SYN | RST]);
+    batch.add_rule(
+        "track",
+        &later
+            .drop()
+            .because("a path check ends before the handshake does"),
+    );
+}
+
+/// The elements of a map from the number of a turn to its backend.
+fn turns(backends: impl Iterator<Item = SocketAddr>) -> Vec<Attributes> {
+    (0u32..)
+        .zip(backends)
+        .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &address_and_port(backend)))
+        .collect()
+}
+
 /// The rules that some kernels refuse, to be added after those of [`install`].
 ///
 /// * Without the first batch, a client whose source port the backend still uses waits until that
@@ -255,7 +342,7 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
         .collect();
     for (name, addresses) in [("frontends", &listening), ("backends", &backends)] {
         let addresses = addresses.iter().filter(|address| version.has(address.ip()));
-        let elements = addresses.map(|address| element(&bytes(*address)));
+        let elements = addresses.map(|address| element(&address_and_port(*address)));
         batch.add_fixed_set(&version.named(name), version.with_port(), elements);
     }
     let vips: BTreeSet<_> = listening
@@ -289,10 +376,7 @@ fn add_frontend(batch: &mut Batch, frontend: &Frontend) {
     );
     // A node without the VIP may be a router on the way to its holder, for example for its containers.
     let to = to.destination_port_is(address.port()).only_to_this_host();
-    let turns: Vec<Attributes> = (0u32..)
-        .zip(frontend.usable_backends())
-        .map(|(turn, backend)| pair(&turn.to_ne_bytes(), &bytes(backend)))
-        .collect();
+    let turns = turns(frontend.usable_backends());
     let path_check = version.ttl(to.clone()).within(
         &[path_check::HOP_LIMIT - MAX_HOPS],
         &[path_check::HOP_LIMIT],
@@ -487,27 +571,12 @@ fn unknown(rule: Rule) -> Rule {
     rule.ct_has(Ct::State, NEW | INVALID)
 }
 
-/// Address and port as in a packet, each padded to four bytes.
-fn bytes(address: SocketAddr) -> Vec<u8> {
-    let mut bytes = octets(address.ip());
-    bytes.extend(address.port().to_be_bytes());
-    bytes.extend([0; 2]);
-    bytes
-}
-
 /// The connection of an element of `unknown4` or `unknown6`: the client's address and port, and
 /// then those of the frontend.
 pub(super) fn read_key(element: &[u8]) -> Option<super::Key> {
-    let read = |bytes: &[u8]| {
-        let (address, [high, low, ..]) = bytes.split_last_chunk::<4>()?;
-        Some(SocketAddr::new(
-            ip_address(address)?,
-            u16::from_be_bytes([*high, *low]),
-        ))
-    };
     let (client, frontend) = element.split_at(element.len() / 2);
     Some(super::Key {
-        client: read(client)?,
-        frontend: read(frontend)?,
+        client: read_address_and_port(client)?,
+        frontend: read_address_and_port(frontend)?,
     })
 }

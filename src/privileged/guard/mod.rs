@@ -52,7 +52,7 @@ mod addresses;
 
 mod network;
 
-mod connections;
+pub(crate) mod connections;
 
 mod process;
 

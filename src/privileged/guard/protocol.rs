@@ -107,6 +107,8 @@ pub enum Order {
     RequestHeartbeat,
     /// Reply with `Report::DroppingChains`: the chains of the host's firewall that drop packets.
     ListDroppingChains,
+    /// Whether to record the clients at `local_ports`. The reply is `Report::ServedPorts`.
+    WatchClients(bool),
     /// An order for one VIP.
     Vip(VipId, VipOrder),
 }

@@ -239,6 +239,20 @@ pub(crate) fn from_kernel(kind: u16, sequence: u32, port: u32, body: &[u8]) -> V
     bytes
 }
 
+/// Address and port as the key of a set: as in a packet, and each padded to four bytes.
+pub(crate) fn address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
+    let mut bytes = octets(address.ip());
+    bytes.extend(address.port().to_be_bytes());
+    bytes.extend([0; 2]);
+    bytes
+}
+
+/// The reverse of [`address_and_port`].
+pub(crate) fn read_address_and_port(key: &[u8]) -> Option<std::net::SocketAddr> {
+    let (address, [high, low, ..]) = key.split_last_chunk::<4>()?;
+    Some((ip_address(address)?, u16::from_be_bytes([*high, *low])).into())
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -457,6 +457,11 @@ impl Rule {
         self.masked(mask, NFT_CMP_NEQ)
     }
 
+    /// Continues if the loaded bytes have all bits of `mask`.
+    pub(crate) fn has_all(self, mask: &[u8]) -> Self {
+        self.change_bits(mask, &vec![0; mask.len()]).compare(mask)
+    }
+
     /// Continues if no bit of the mask is set in the loaded value.
     pub(crate) fn has_none(self, mask: &[u8]) -> Self {
         self.masked(mask, NFT_CMP_EQ)

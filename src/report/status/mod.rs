@@ -271,7 +271,7 @@ pub struct Vip {
     /// services.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub path_checks: BTreeMap<String, Verdict>,
-    /// The results of this node's path checks, by the name of the service.
+    /// The results of this node's path checks, by the name of the service or local port.
     #[serde(default, skip_serializing_if = "is_default")]
     pub own_path_checks: BTreeMap<String, bool>,
     /// All members that are configured for the VIP, by descending priority.
@@ -282,6 +282,10 @@ pub struct Vip {
     /// The TCP ports of local programs whose connections continue through a move.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_ports: Vec<u16>,
+    /// The outages of local programs while the VIP has a holder, by the name of the port (`443/tcp`)
+    /// or of the tracked check.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub outages: BTreeMap<String, Outage>,
     /// The open connections at `local_ports`, by the name of each node that has some. The nodes
     /// count them every 4 to 8 s.
     #[serde(default, skip_serializing_if = "is_default")]

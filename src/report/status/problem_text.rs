@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::text::duration_text;
 use super::{
     Checked, CheckedPath, Excerpt, InterfaceFault, Majority, Mismatch, PathError, PathFault,
-    Problem, ProblemKind, Unusable,
+    Problem, ProblemKind, Unusable, local_port_name,
 };
 use chinthe_config::{Failure, interface_setting};
 use chinthe_core::CheckFailure;
@@ -31,6 +31,9 @@ pub struct ProblemText {
     /// The names of the nodes that report the problem.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
+    /// The node that a failed path check can't reach.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unreachable: Option<String>,
 }
 
 impl Problem {
@@ -59,6 +62,21 @@ impl Problem {
         ProblemText { nodes, ..text }
     }
 
+    fn unreachable_node(&self) -> Option<&String> {
+        let Self::PathFails {
+            fault: PathFault::Check { path, .. },
+        } = self
+        else {
+            return None;
+        };
+        match path {
+            CheckedPath::Vip { member, .. }
+            | CheckedPath::Tunnel { member, .. }
+            | CheckedPath::Node { member } => Some(member),
+            CheckedPath::Router { .. } | CheckedPath::Backend { .. } => None,
+        }
+    }
+
     /// Builds the message and the hint of a problem that `node` reports. A message that names
     /// `node` (`of_node`) ends with the remark `same_on`, which lists other nodes with the same
     /// problem. Any other message (`of_cluster`) ends with `seen_from`.
@@ -69,6 +87,7 @@ impl Problem {
             message,
             hint: hint.to_owned(),
             nodes: Vec::new(),
+            unreachable: self.unreachable_node().cloned(),
         };
         let of_node =
             |subject: &str, message: String, hint: &str| build(subject, message + same_on, hint);
@@ -155,7 +174,7 @@ impl Problem {
                 format!(
                     "the path check of `{service}` from `{node}` to {address} fails, although clients arrive there"
                 ),
-                "let that firewall admit the nodes' addresses without a rate limit; or set `path_check = false` for the service",
+                "let that firewall admit the nodes' addresses without a rate limit; or set `path_check = false` for the service, or for the VIP of a local port",
             ),
             Self::PathCheckBlocked {
                 service,
@@ -374,6 +393,9 @@ impl Problem {
                         "it needs the modules nft_fwd_netdev and nft_hash, outside of a user namespace; `active = \"holder\"` works without them"
                     }
                     Part::Forwarding => "it needs nf_tables with NAT",
+                    Part::Clients => {
+                        "it needs nf_tables; without the rules, admit the nodes at `local_ports`, or set `path_check = false` for the VIP"
+                    }
                     Part::Ring => RING_NEEDS,
                     Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
                     Part::OwnPackets => {
@@ -454,7 +476,7 @@ impl Problem {
             } => {
                 let source = list(", most of them from ", main_source, "");
                 let message = format!(
-                    "`{service}` has as many connections on `{node}` as it may have{source}"
+                    "`{service}` is full: it has as many connections on `{node}` as it may have{source}"
                 );
                 let limit = if *is_own_limit {
                     "the service's `max_connections`"
@@ -466,6 +488,11 @@ impl Problem {
                 );
                 of_node(service, message, &hint)
             }
+            Self::PortFull { service } => of_node(
+                service,
+                format!("`{service}` is full on `{node}`: new clients get no reply there"),
+                "the program is at its limit of connections, or hangs; `ss -ltn` on that node shows the waiting clients as Recv-Q",
+            ),
             Self::NotifyFailed { vip, reason } => {
                 let hint = format!(
                     "it runs again until it succeeds, at once after `chinthe reload`; {RESTRICTIONS}"
@@ -661,7 +688,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             let (destination, hint) = match path {
                 CheckedPath::Vip { vip, member } => (
                     format!("`{service}` through `{vip}` ({address}) on `{member}`"),
-                    "`sudo chinthe doctor` on that node prints the commands that open the port; look at its routes, too",
+                    "`sudo chinthe doctor` on that node prints the commands that open the port; look at its routes, too. If its firewall admits only clients, set `path_check = false`",
                 ),
                 CheckedPath::Tunnel { vip, member } => (
                     format!("`{service}` through the tunnel of `{vip}` ({address}) on `{member}`"),
@@ -679,6 +706,12 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                     format!("the backend {address} of `{service}` from {source}"),
                     "with `forward = \"kernel\"` a backend sees the VIP as its client: it needs a route to that address, and its firewall has to admit it",
                 ),
+            };
+            let is_local_port = *service == local_port_name(address.port());
+            let hint = if is_local_port && *error == PathError::Refused {
+                "start the program on that node; `ss -ltn` shows whether it listens at this port and IP version. `path_check = false` of the VIP turns the check off"
+            } else {
+                hint
             };
             let reason = match error {
                 PathError::Refused => "the connection is refused",
@@ -733,12 +766,11 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             ),
             "the switch or hypervisor has to accept foreign source addresses from the nodes; a route needs port 7782/udp between them",
         ),
-        PathFault::Firewall { chains, ports } => (
+        PathFault::Firewall { chains, .. } => (
             node,
             format!(
-                "a path check fails, and the firewall of `{node}` drops packets{}{}",
+                "a path check fails, and the firewall of `{node}` drops packets{}",
                 chains.text(" in ", ", ", String::clone),
-                ports.text("; the services need ", ", ", String::clone)
             ),
             "`sudo chinthe doctor` on that node prints the commands for ufw, firewalld or nftables; a proxied service needs `input` and `output`, one in the kernel needs `forward`",
         ),

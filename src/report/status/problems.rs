@@ -72,6 +72,11 @@ impl fmt::Display for BackendName {
     }
 }
 
+/// The name of a port of `local_ports` where a service would have its own, such as `443/tcp`.
+pub fn local_port_name(port: u16) -> String {
+    format!("{port}/tcp")
+}
+
 /// Why a backend gets no new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Unusable {
@@ -178,8 +183,8 @@ pub enum PathFault {
     DefaultRoute { vip: String },
     /// The gateway of this node doesn't answer, and that of another candidate for a VIP does.
     Gateway { vip: String },
-    /// A path check from or to this node fails, and these chains of its firewall drop packets.
-    /// `ports` are those of the checked services.
+    /// A path check of this node fails, and these chains of its firewall drop packets. `ports` is
+    /// empty; version 0.4.0 needs the field.
     Firewall {
         chains: Excerpt<String>,
         ports: Excerpt<String>,
@@ -366,6 +371,8 @@ problems! {
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: String, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
         "A service or a node has as many connections as it may have.";
+    PortFull(service: String) "port_full" Degraded Node after 4 s:
+        "A service or a port of `local_ports` is full on a node, and its new clients get no reply there.";
     BackendSilent(backend: BackendName, only_at: Option<SocketAddr>) "backend_silent" Degraded Node after 0 s:
         "Ten clients in a row, over at least 10 s, have sent something to a backend, and have got no byte from it.";
     NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Node after 0 s:

@@ -17,13 +17,16 @@ pub enum Serving {
     Degraded,
     /// This node doesn't know the state of the cluster.
     Unknown,
-    /// A VIP has no holder, or a service has an [`Outage`].
+    /// A VIP has no holder, or a service or a local program has an [`Outage`].
     Failing,
 }
 
-/// A measured fact that keeps clients from a service. If several apply, the first one counts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// A measured fact that keeps clients from a service or a local program. If several apply, the first one counts.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum Outage {
     /// A VIP at which the service listens has no holder.
     NoHolder,
@@ -31,8 +34,12 @@ pub enum Outage {
     NoBackend,
     /// On a node that gets the service's clients, no backend replies to them.
     SilentBackends,
-    /// The path checks of one of the service's ports at a VIP fail on all nodes that run them.
+    /// The path checks of a port fail on all nodes that get its clients.
     PortClosed,
+    /// A node that gets clients has the problem `port_full`.
+    Full,
+    /// The tracked check of a local program fails on all nodes that get its clients.
+    CheckFails,
     /// A reason that only newer versions know.
     #[serde(other)]
     Other,
@@ -46,6 +53,8 @@ impl Outage {
             Self::NoBackend => "No usable backend",
             Self::SilentBackends => "No backend replies",
             Self::PortClosed => "A port is closed to all nodes that check it",
+            Self::Full => "A port is full, and new clients get no reply",
+            Self::CheckFails => "The local program fails its check",
             Self::Other => "An outage",
         }
     }
@@ -104,8 +113,23 @@ impl Status {
                 self.node
             ));
         }
+        let mut subjects = BTreeMap::<_, Vec<_>>::new();
         for (outage, services) in services {
-            sentences.push(format!("{}: {}.", outage.text(), names("", services)));
+            subjects.insert(
+                outage,
+                services.iter().map(|name| format!("`{name}`")).collect(),
+            );
+        }
+        for vip in &self.vips {
+            for (name, outage) in &vip.outages {
+                subjects
+                    .entry(*outage)
+                    .or_default()
+                    .push(format!("`{name}` of `{}`", vip.name));
+            }
+        }
+        for (outage, subjects) in subjects {
+            sentences.push(format!("{}: {}.", outage.text(), list("", subjects, ", ")));
         }
         sentences
     }

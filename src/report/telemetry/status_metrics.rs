@@ -8,7 +8,7 @@ use strum::VariantArray;
 
 use super::families::Families;
 use super::metrics::{DaemonCounters, REVISION, VERSION};
-use crate::status::{Backend, ProblemKind, Service, Status, Vip};
+use crate::status::{Backend, Outage, ProblemKind, Service, Status, Vip, local_port_name};
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::{
     CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, FIRST_BYTE_BOUNDS, Histogram,
@@ -18,6 +18,7 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonC
     add_node(families, status, daemon);
     add_own_problems(families, status);
     add_cluster(families, status);
+    add_outages(families, status);
     for vip in &status.vips {
         add_vip(families, vip, &status.node);
     }
@@ -164,12 +165,34 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
             } else {
                 &problem.subject
             };
-            *counts.entry((problem.kind, subject)).or_default() += 1;
+            *counts
+                .entry((problem.kind, subject, &problem.unreachable))
+                .or_default() += 1;
         }
     }
-    for ((kind, subject), count) in counts {
-        families.add("chinthe_node_problems", &[("kind", kind.as_str()), ("subject", subject)], count,
+    for ((kind, subject, unreachable), count) in counts {
+        let mut labels = vec![("kind", kind.as_str()), ("subject", subject)];
+        labels.extend(unreachable.as_deref().map(|node| ("unreachable", node)));
+        families.add("chinthe_node_problems", &labels, count,
             "Problems that this node has found itself, without notes. The subject is a node, VIP, service, backend or check. No series without a problem.");
+    }
+}
+
+fn add_outages(families: &mut Families<'_>, status: &Status) {
+    let mut add = |vip: &str, service: &str, outage: Outage| {
+        let labels = [("vip", vip), ("service", service), ("cause", outage.into())];
+        families.add("chinthe_outage", &labels, 1,
+"An outage in the first line of the status; always 1. A local program has its VIP, and its port or check as `service`.");
+    };
+    for service in &status.services {
+        if let Some(outage) = service.outage {
+            add("", &service.name, outage);
+        }
+    }
+    for vip in &status.vips {
+        for (name, outage) in &vip.outages {
+            add(&vip.name, name, *outage);
+        }
     }
 }
 
@@ -233,9 +256,22 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
         families.add("chinthe_vip_holder_info", &[name, ("holder", holder)], 1,
             "The VIP's holder, as far as this node knows; always 1, and no series while there is no holder.");
     }
+    let fails_check = vip
+        .outages
+        .values()
+        .any(|outage| *outage == Outage::CheckFails);
+    for port in vip.local_ports.iter().copied().map(local_port_name) {
+        let is_up = vip.holder.is_some() && !fails_check && !vip.outages.contains_key(&port);
+        families.add(
+            "chinthe_vip_local_port_up",
+            &[name, ("service", &port)],
+            is_up,
+            "Whether a port of the VIP's `local_ports` has no known outage.",
+        );
+    }
     for (service, works) in &vip.own_path_checks {
         families.add("chinthe_vip_path_up", &[name, ("service", service)], *works,
-            "Whether this node reaches the service through the VIP. Only the nodes that check the VIP have a series.");
+            "Whether this node reaches the service or local port through the VIP. Only the nodes that check the VIP have a series.");
     }
     for (kind, priority) in [
         ("base", vip.base_priority),

@@ -489,6 +489,7 @@ fn the_guard_refuses_vips_routes_and_ports_that_the_file_lacks(sandbox: Sandbox)
         Order::SetNodes([mac].into()),
         Order::SetForwarding(false),
         Order::ListDroppingChains,
+        Order::WatchClients(true),
         Order::Start(GuardConfig {
             routes: vec![(id, route)],
             ..named

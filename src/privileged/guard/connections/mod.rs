@@ -1,7 +1,7 @@
 //! Carries out the orders to count and reset connections. A thread of its own does that, because
 //! many connections take long.
 
-mod sockets;
+pub(crate) mod sockets;
 pub(super) mod waiting_clients;
 
 use std::collections::BTreeMap;

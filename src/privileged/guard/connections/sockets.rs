@@ -24,6 +24,8 @@ const SOCK_DESTROY: u16 = 21;
 /// (`linux/inet_diag.h`, Linux 5.10).
 const INET_DIAG_SOCKOPT: u16 = 22;
 const TRANSPARENT: u8 = 1 << 5;
+/// The attribute with the option `IPV6_V6ONLY` of a listener.
+const INET_DIAG_SKV6ONLY: u16 = 11;
 /// The lengths of `inet_diag_sockid` and of `inet_diag_msg`.
 const ID_LENGTH: usize = 48;
 const MESSAGE_LENGTH: usize = 72;
@@ -56,6 +58,63 @@ struct Socket {
     is_orphan: bool,
     /// The socket's program has closed it, and the other side has acknowledged all data.
     is_finished: bool,
+    /// For a listener: its accept queue has reached the backlog.
+    is_full: bool,
+    /// For an IPv6 listener: it also accepts IPv4 clients.
+    is_dual_stack: bool,
+}
+
+/// A listening TCP socket of any program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TcpListenerState {
+    /// Where it listens. A socket for both IP versions has an entry for each.
+    pub address: SocketAddr,
+    /// Its accept queue is full, so the kernel drops the SYNs of new clients.
+    pub is_full: bool,
+}
+
+/// The TCP listeners in this network namespace. That needs no privileges, and takes no longer with
+/// many connections. The list is empty if the kernel lacks the module `tcp_diag`.
+pub fn tcp_listeners() -> io::Result<Vec<TcpListenerState>> {
+    let mut listeners = Vec::new();
+    dump(1 << LISTEN, |socket| {
+        let has_ipv4 = socket.is_dual_stack && socket.local.ip().is_unspecified();
+        let ipv4 = has_ipv4.then(|| SocketAddr::from(([0; 4], socket.local.port())));
+        for address in ipv4.into_iter().chain([socket.local]) {
+            listeners.push(TcpListenerState {
+                address,
+                is_full: socket.is_full,
+            });
+        }
+    })?;
+    Ok(listeners)
+}
+
+/// Passes each TCP socket in one of these `states` to `visit`. Returns the connection to the kernel.
+fn dump(states: u32, mut visit: impl FnMut(Socket)) -> io::Result<OwnedFd> {
+    let kernel = open_socket(Some(SOCK_DIAG), 0)?;
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let dump = encode(
+            SOCK_DIAG_BY_FAMILY,
+            NLM_F_DUMP,
+            family as u8,
+            states,
+            &[0; ID_LENGTH],
+        );
+        sendto(
+            &kernel,
+            &dump,
+            SendFlags::empty(),
+            &SocketAddrNetlink::new(0, 0),
+        )?;
+        read_events(&kernel, |packet| {
+            let found = messages(packet).filter(|message| message.kind == SOCK_DIAG_BY_FAMILY);
+            found
+                .filter_map(|message| Socket::read(message.body))
+                .for_each(&mut visit);
+        })?;
+    }
+    Ok(kernel)
 }
 
 impl Socket {
@@ -93,6 +152,10 @@ impl Socket {
             // A connection that waits to be accepted has no inode either, but is established. One
             // unacknowledged byte is allowed, because the FIN counts as one.
             is_finished: inode == 0 && state != ESTABLISHED && unacknowledged <= 1,
+            // A listener has the length of its queue and its backlog in place of the two byte counts.
+            is_full: number(56)? >= number(60)?.max(1),
+            is_dual_stack: attributes(bytes.get(MESSAGE_LENGTH..)?, INET_DIAG_SKV6ONLY).next()
+                == Some(&[0]),
         })
     }
 
@@ -124,35 +187,15 @@ impl Sockets {
     /// Reads the sockets from the kernel. That takes some milliseconds, and longer with many
     /// connections.
     pub(super) fn read(vips: &BTreeSet<IpAddr>) -> io::Result<Self> {
-        let kernel = open_socket(Some(SOCK_DIAG), 0)?;
         let mut all = Vec::new();
         let mut listening = BTreeSet::new();
-        for family in [libc::AF_INET, libc::AF_INET6] {
-            let dump = encode(
-                SOCK_DIAG_BY_FAMILY,
-                NLM_F_DUMP,
-                family as u8,
-                &[0; ID_LENGTH],
-            );
-            sendto(
-                &kernel,
-                &dump,
-                SendFlags::empty(),
-                &SocketAddrNetlink::new(0, 0),
-            )?;
-            read_events(&kernel, |packet| {
-                let found = messages(packet).filter(|message| message.kind == SOCK_DIAG_BY_FAMILY);
-                for socket in found.filter_map(|message| Socket::read(message.body)) {
-                    if socket.state == LISTEN {
-                        listening.insert(socket.local.port());
-                    } else if vips.contains(&socket.local.ip())
-                        || vips.contains(&socket.remote.ip())
-                    {
-                        all.push(socket);
-                    }
-                }
-            })?;
-        }
+        let kernel = dump(STATES, |socket| {
+            if socket.state == LISTEN {
+                listening.insert(socket.local.port());
+            } else if vips.contains(&socket.local.ip()) || vips.contains(&socket.remote.ip()) {
+                all.push(socket);
+            }
+        })?;
         // The launcher's decoy always listens, so a dump without any listener means that the kernel
         // can't list TCP sockets.
         if listening.is_empty() {
@@ -257,7 +300,7 @@ impl Sockets {
         for socket in stranded.into_iter().flatten().chain(of_programs) {
             let reply = request(
                 &self.kernel,
-                &encode(SOCK_DESTROY, NLM_F_ACK, socket.family, &socket.id),
+                &encode(SOCK_DESTROY, NLM_F_ACK, socket.family, STATES, &socket.id),
             )?;
             match reply.accepted() {
                 // The connection has ended meanwhile.
@@ -276,8 +319,8 @@ impl Sockets {
 }
 
 /// Encodes a `sock_diag` request for TCP sockets (`inet_diag_req_v2`).
-fn encode(kind: u16, flags: u16, family: u8, id: &[u8; ID_LENGTH]) -> Vec<u8> {
-    let rest = Attributes::after(&[&STATES.to_ne_bytes()[..], id].concat());
+fn encode(kind: u16, flags: u16, family: u8, states: u32, id: &[u8; ID_LENGTH]) -> Vec<u8> {
+    let rest = Attributes::after(&[&states.to_ne_bytes()[..], id].concat());
     message(
         kind,
         flags,

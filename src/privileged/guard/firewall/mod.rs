@@ -4,6 +4,7 @@
 //! The guard undoes what other programs do to them: a reload of the host's firewall removes them,
 //! or loads a saved copy.
 
+pub(crate) mod clients;
 pub(crate) mod fence;
 pub(crate) mod own_packets;
 pub(crate) mod ring;

@@ -11,7 +11,8 @@ use chinthe_core::guard::Part;
 /// The parts with one table: its family, the suffix of its name, and what an error message calls
 /// its rules.
 #[rustfmt::skip]
-const PARTS: [(Part, Family, &str, &str); 4] = [
+const PARTS: [(Part, Family, &str, &str); 5] = [
+    (Part::Clients, Family::Inet, "clients", "finding the clients of local ports"),
     (Part::SharedPorts, Family::Inet, "ports", "shared ports"),
     (Part::TunnelRules, Family::Inet, "tunnel", "the tunnel"),
     (Part::OwnPackets, Family::Inet, "messages", "the messages between the nodes"),

@@ -26,6 +26,7 @@ use crate::guard::addresses::tunnel::Tunnel;
 use crate::guard::connections::waiting_clients::WaitingClients;
 use crate::guard::connections::{self, Connections};
 use crate::guard::firewall::Firewall;
+use crate::guard::firewall::clients;
 use crate::guard::firewall::fence::Table;
 use crate::guard::firewall::spreading::Spreading;
 use crate::guard::interfaces::Interfaces;
@@ -210,6 +211,11 @@ impl GuardProcess {
                     self.reporter.add(&Report::DroppingChains(
                         drops::dropping().unwrap_or_default(),
                     ));
+                }
+                Order::WatchClients(is_on) => {
+                    let served =
+                        clients::watch(is_on, self.guard.vips(), &mut self.firewall.tables);
+                    self.reporter.add(&Report::ServedPorts(served));
                 }
                 Order::Vip(id, order) => for_vips.push((id, order)),
             }

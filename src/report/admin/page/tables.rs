@@ -29,7 +29,9 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
                         ", term " (vip.term)
                     }
                     @if let Some(shares) = vip.shares_text() { p.more { "shares: " (shares) } }
-                    @if let Some(open) = vip.local_connections_text() { p.more { "connections at local ports: " (open) } }
+                    @if !vip.local_ports.is_empty() { p.more { "local ports: " (crate::status::list("", &vip.local_ports, ", ")) } }
+            @for (name, outage) in &vip.outages { p.outage { (outage.text()) ": " strong { (name) } } }
+            @if let Some(open) = vip.local_connections_text() { p.more { "connections at local ports: " (open) } }
                     @if let Some(results) = vip.path_text() { p.more { "path check: " (results) } }
                     @for service in &status.services {
                         @if let Some(outage) = service.outage.filter(|_| status.vips.len() == 1) {

@@ -1,0 +1,106 @@
+//! The table that records at which `local_ports` clients complete a handshake. It exists only while
+//! a path check of this node fails. A list of the sockets would miss short connections.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rustix::net::netlink::NETFILTER;
+
+use super::tables::Tables;
+use crate::netlink::nf_tables::{
+    Batch, Family, POSTROUTING, PREROUTING, TableName, dump_elements, element, keys,
+};
+use crate::netlink::rule::{Meta, interface_name};
+use crate::netlink::{Version, address_and_port, open_socket, read_address_and_port, request};
+use chinthe_core::guard::{GuardedVip, Part};
+
+/// With these chain priorities the packets have the addresses that the client sees.
+const BEFORE_DNAT: i32 = -300;
+const AFTER_SNAT: i32 = 1000;
+const SYN_OR_RST: u8 = 0x06;
+/// How long a handshake may take, and how long it stays recorded.
+const LIFETIME: Duration = Duration::from_secs(1);
+
+/// Installs or removes the table. Returns the ports at which a client has just arrived.
+pub(crate) fn watch(is_on: bool, vips: &[GuardedVip], tables: &mut Tables) -> Vec<SocketAddr> {
+    let name = tables.name(Part::Clients);
+    tables.set(Part::Clients, is_on.then(|| table(&name, vips)));
+    // The dump fails until the kernel has the table.
+    read(&name).unwrap_or_default()
+}
+
+fn table(name: &TableName, vips: &[GuardedVip]) -> Batch {
+    let mut batch = Batch::rewrite(
+        Family::Inet,
+        name,
+        "finds clients of local ports whose path check fails",
+    );
+    batch.add_filter_chain(
+        "postrouting",
+        POSTROUTING,
+        AFTER_SNAT,
+        "a program answers a SYN",
+    );
+    batch.add_filter_chain(
+        "prerouting",
+        PREROUTING,
+        BEFORE_DNAT,
+        "the client continues; a path check sends a reset",
+    );
+    for version in Version::ALL {
+        let [ports, answered, served] =
+            ["ports", "answered", "served"].map(|set| version.named(set));
+        let mut elements = Vec::new();
+        for GuardedVip { config, .. } in vips {
+            // Only the first address has path checks.
+            let first = config.addresses.iter().find(|ip| version.has(**ip));
+            let addresses = config
+                .local_ports
+                .iter()
+                .filter_map(|port| Some(SocketAddr::new(*first?, *port)));
+            elements.extend(addresses.map(|address| element(&address_and_port(address))));
+        }
+        batch.add_fixed_set(&ports, version.with_port(), elements.into_iter());
+        batch.add_dynamic_set(&answered, version.connection(), None);
+        batch.add_dynamic_set(&served, version.with_port(), None);
+
+        let syn_ack = version
+            .source_and_port(version.packet().only_syn(), 0)
+            .in_set(&ports);
+        let reversed = version.source_and_port(
+            version.destination_and_port(syn_ack, 0),
+            version.next_register() + 1,
+        );
+        batch.add_rule("postrouting", &reversed.renew_in(&answered, LIFETIME));
+
+        let ack = version
+            .packet()
+            .only_tcp()
+            .load_tcp_flags()
+            .has_none(&[SYN_OR_RST]);
+        let remote = ack
+            .load_meta(Meta::InputInterface, 0)
+            .differs_from(&interface_name("lo"));
+        let completed = version.load_connection(remote).in_set(&answered);
+        batch.add_rule(
+            "prerouting",
+            &version
+                .destination_and_port(completed, 0)
+                .renew_in(&served, LIFETIME),
+        );
+    }
+    batch
+}
+
+fn read(name: &TableName) -> io::Result<Vec<SocketAddr>> {
+    let kernel = open_socket(Some(NETFILTER), 0)?;
+    let mut served = Vec::new();
+    for version in Version::ALL {
+        let dump = dump_elements(Family::Inet, name, &version.named("served"));
+        for part in request(&kernel, &dump)?.accepted()? {
+            served.extend(keys(&part).filter_map(read_address_and_port));
+        }
+    }
+    Ok(served)
+}
