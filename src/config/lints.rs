@@ -168,17 +168,23 @@ fn lint_checks_of_local_ports(
 fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) {
     let nodes = &config.cluster.nodes;
     if !config.cluster.needs_majority {
-        let keys = [
-            key::CLUSTER_EXPECTED_NODES.setting,
-            key::CLUSTER_WITNESS.setting,
-        ];
-        for key in keys.into_iter().filter(|key| cluster.mentions(*key)) {
-            let message = format!("`{key}` has no effect without `quorum = \"majority\"`");
-            findings.lint(
-                &cluster.span_of(key),
-                message,
+        let warnings = [
+            (
+                key::CLUSTER_EXPECTED_NODES.setting,
+                "has no effect",
                 "remove it, or set `quorum = \"majority\"`",
-            );
+            ),
+            (
+                key::CLUSTER_WITNESS.setting,
+                "only keeps the VIPs from these nodes",
+                "set `quorum = \"majority\"` when all nodes run",
+            ),
+        ];
+        for (key, effect, hint) in warnings {
+            if cluster.mentions(key) {
+                let message = format!("`{key}` {effect} without `quorum = \"majority\"`");
+                findings.lint(&cluster.span_of(key), message, hint);
+            }
         }
         return;
     }

@@ -113,7 +113,7 @@ impl Situation<'_> {
             let own = quorum.voters();
             let receivers = self.members.receivers_of(self.me, lately, since, self.now);
             let others = receivers.map(|(id, member)| (id, member.voters()));
-            own.would_elect(others.chain([(self.me, own)]))
+            own.would_elect(self.me, others.chain([(self.me, own)]))
         };
         self.own.wants_vip && self.quorum.is_none_or(has_majority)
     }

@@ -182,10 +182,11 @@ impl NodeState {
         self.quorum.as_ref().map(Quorum::grants_from)
     }
 
-    /// Whether a majority is needed, and this node is missing from its own `[cluster.nodes]`.
-    pub(crate) fn is_unlisted(&self) -> bool {
-        let voters = self.settings.voters.as_ref();
-        voters.is_some_and(|voters| !voters.contains(self.settings.me))
+    /// Whether a majority is needed, and the lists of voters keep this node from holding a VIP.
+    pub(crate) fn is_unlisted(&self, now: Time) -> bool {
+        self.quorum
+            .as_ref()
+            .is_some_and(|quorum| quorum.is_unlisted(&self.members, now))
     }
 
     /// The first moment after `time` at which all VIPs need a decision without an input: a member

@@ -173,7 +173,7 @@ impl<'a> Choice<'a> {
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
         let votes = voting.map(|(id, voter)| (id, voter.voters()));
         let own_vote = node.can_vote.then_some((me, own_list));
-        !member.voters().would_elect(votes.chain(own_vote))
+        !member.voters().would_elect(id, votes.chain(own_vote))
     }
 
     /// Whether nothing suggests that a candidate serves the clients worse than this node.

@@ -113,13 +113,15 @@ impl Explainer<'_> {
         own.into_iter().chain(others).collect()
     }
 
-    /// Whether the node `id` uses a majority quorum but is missing from its own list of voters.
+    /// Whether the node `id` uses a majority quorum but is missing from a list of voters.
     fn is_unlisted(&self, id: MemberId) -> bool {
-        let voters = match self.core.members().get(id) {
-            Some(member) => Some(member.voters()).filter(|voters| !voters.ids().is_empty()),
-            None => self.core.quorum().map(Quorum::voters),
-        };
-        voters.is_some_and(|voters| !voters.contains(id))
+        let others = self
+            .core
+            .members()
+            .alive_or_suspect(self.now)
+            .map(|(_, member)| member.voters());
+        let mut lists = others.chain(self.core.quorum().map(Quorum::voters));
+        lists.any(|voters| !voters.ids().is_empty() && !voters.contains(id))
     }
 
     /// The result of a tracked service or check on the node `id`, as far as this node knows it.
@@ -234,8 +236,8 @@ impl Explainer<'_> {
             MemberState::Alive if self.config.cluster.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
             }
-            MemberState::Alive if self.is_unlisted(view.id) => {
-                "it is not in its `[cluster.nodes]`, and with a majority only those nodes hold a VIP".to_owned()
+            MemberState::Alive if !view.is_eligible() && self.is_unlisted(view.id) => {
+                "it is not in `[cluster.nodes]` of all nodes, and with a majority only those nodes hold a VIP".to_owned()
             }
             MemberState::Alive => self.ineligibility_text(view.advertised.ineligibility?, vip, view),
         })

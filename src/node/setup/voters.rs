@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::voters;
 use chinthe_config::{Config, Failure};
-use chinthe_core::{ChangeError, Core, KnownLists, Time};
+use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Time};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
@@ -32,32 +32,49 @@ impl RunningVoters {
         let Some(new) = voters(config) else {
             return Ok(());
         };
+        let all: BTreeSet<_> = self
+            .names
+            .iter()
+            .chain(config.cluster.nodes.keys())
+            .collect();
+        let names = |ids: &[MemberId]| {
+            let chosen = all.iter().filter(|name| ids.contains(&member_id(name)));
+            list("", chosen.map(|name| format!("`{name}`")), ", ")
+        };
         self.lists.check_change(&new).map_err(|error| match error {
-            ChangeError::TooLarge => self.too_large(config),
-            ChangeError::Unfinished { lagging } => {
-                let names = self.names.iter();
-                let lagging = names.filter(|name| lagging.contains(&member_id(name)));
-                let lagging = list("", lagging.map(|name| format!("`{name}`")), ", ");
-                Failure::new(
-                    format!(
-                        "`cluster.nodes` can change only while a majority of its nodes runs with the present list; \
-                         silent or with another list: {lagging}"
-                    ),
-                    "start these nodes, or finish the last change there; a dead node can be replaced under its name",
-                )
-            }
-        })
+ChangeError::TooLarge => self.too_large(config),
+ChangeError::Unfinished { lagging } => Failure::new(
+format!("`cluster.nodes` can change only while a majority of its nodes runs with the present list; silent or with another list: {}", names(&lagging)),
+"start these nodes, or finish the last change there; a dead node can be replaced under its name. If they are off for good, only a restart of the other nodes applies a shorter list",
+),
+ChangeError::NewVoterAbsent(id) => Failure::new(
+format!("`cluster.nodes` adds {}, which doesn't run or can't vote yet", names(&[id])),
+"start that node with the new file first; it votes a little more than `hang_timeout` later",
+),
+ChangeError::NoMajority { absent } => Failure::new(
+format!("no majority of the new `cluster.nodes` would vote; silent or starting: {}", names(&absent)),
+"start these nodes, or remove them first",
+),
+})
     }
 
     /// The error for a change of the voters by more than one node, with the single steps as a hint.
-    /// Additions come first, because the cluster then tolerates more failures in between.
+    /// In this order the cluster tolerates the most failures in between.
     fn too_large(&self, config: &Config) -> Failure {
         let new: BTreeSet<String> = config.cluster.nodes.keys().cloned().collect();
-        let added = new.difference(&self.names);
-        let removed = self.names.difference(&new);
-        let additions = added.map(|name| format!("add `{name}` and start it"));
-        let removals = removed.map(|name| format!("remove `{name}`"));
-        let steps: Vec<String> = additions.chain(removals).collect();
+        let removals = |is_running: bool| {
+            let removed = self.names.difference(&new);
+            let chosen =
+                removed.filter(move |name| self.lists.is_running(member_id(name)) == is_running);
+            chosen.map(|name| format!("remove `{name}`"))
+        };
+        let additions = new
+            .difference(&self.names)
+            .map(|name| format!("start `{name}` and add it"));
+        let steps: Vec<String> = removals(false)
+            .chain(additions)
+            .chain(removals(true))
+            .collect();
         Failure::new(
             format!(
                 "`cluster.nodes` changes by {} nodes, but with a majority it can change by only one at a time",
@@ -96,7 +113,7 @@ mod tests {
     #[test]
     fn the_hint_for_a_change_by_several_nodes_names_the_steps() {
         let refusal = change_to("majority", &[1, 2, 4, 5]).expect_err("three nodes change");
-        let steps = "add `ha4` and start it; then add `ha5` and start it; then remove `ha3`.";
+        let steps = "remove `ha3`; then start `ha4` and add it; then start `ha5` and add it.";
         assert!(refusal.message.contains("by 3 nodes"), "{refusal:?}");
         assert!(refusal.hint.is_some_and(|hint| hint.contains(steps)));
     }

@@ -203,15 +203,28 @@ impl Quorum {
         self.grants_from
     }
 
-    /// How many voters are alive or suspect, this node included. A voter whose list of voters
-    /// differs from this node's by more than one node doesn't count.
+    /// How many voters are alive or suspect, this node included. A voter doesn't count if its other
+    /// list would void its vote (R19 and R20 of `PROTOCOL.md`).
     pub fn count_present(&self, members: &Members, now: Time) -> usize {
-        let voters = self.voters();
-        let compatible = members
+        let others = members
             .alive_or_suspect(now)
-            .filter(|(_, member)| voters.is_compatible(member.voters()));
-        let present = compatible.map(|(id, _)| id).chain([self.me]);
-        present.filter(|id| voters.contains(*id)).count()
+            .map(|(id, member)| (id, member.voters()));
+        self.voters()
+            .count_votes(others.chain([(self.me, self.voters())]))
+    }
+
+    /// Whether this node is missing from its own list, or gets no majority while it is missing from
+    /// the list of a voter (R19 of `PROTOCOL.md`).
+    pub(crate) fn is_unlisted(&self, members: &Members, now: Time) -> bool {
+        let own = self.voters();
+        let lists = || {
+            members
+                .alive_or_suspect(now)
+                .map(|(id, member)| (id, member.voters()))
+        };
+        let is_left_out = lists().any(|(id, list)| list.contains(id) && !list.contains(self.me));
+        !own.contains(self.me)
+            || is_left_out && !own.would_elect(self.me, lists().chain([(self.me, own)]))
     }
 
     /// The lists of voters of this node and of the responsive members. They decide whether a reload
@@ -220,7 +233,12 @@ impl Quorum {
         let own = self.voters().clone();
         let others = members.responsive(now);
         let others = others.map(|(id, member)| (id, member.voters().clone()));
+        let starting = members
+            .iter()
+            .filter(|(_, member)| !member.advertisement().can_vote);
+        let own_start = (now < self.grants_from).then_some(self.me);
         KnownLists {
+            starting: starting.map(|(id, _)| id).chain(own_start).collect(),
             by_node: others.chain([(self.me, own.clone())]).collect(),
             own,
         }
@@ -266,7 +284,9 @@ impl Quorum {
                 votes.end_unused_promise(from, incarnation, requested_at);
             }
         }
-        if now < self.grants_from || !self.voters().is_compatible(&request.voters) {
+        let is_listed =
+            self.voters().contains(from) && self.voters().is_compatible(&request.voters);
+        if now < self.grants_from || !is_listed {
             return None;
         }
         // A member can request any address, and must not fill the memory. When the table is full,

@@ -267,12 +267,17 @@ fn the_list_changes_by_one_node_when_a_majority_has_the_present_list_or_the_new_
         let lists = [4].iter().chain(others).map(|last| list(1..=*last));
         let known = KnownLists {
             own: list(1..=4),
+            starting: BTreeSet::new(),
             by_node: (1..).map(MemberId).zip(lists).collect(),
         };
         known.check_change(&list(1..=new))
     };
-    assert_eq!(change(&[4, 4], 5), Ok(()));
-    assert_eq!(change(&[5, 5], 5), Ok(()));
+    assert_eq!(change(&[4, 4, 4, 5], 5), Ok(()));
+    assert_eq!(
+        change(&[4, 4, 4], 5),
+        Err(ChangeError::NewVoterAbsent(MemberId(5)))
+    );
+    assert_eq!(change(&[5, 5, 5], 5), Ok(()), "a node follows the majority");
     assert_eq!(change(&[3, 3], 3), Ok(()), "a change can be undone");
     assert_eq!(change(&[], 4), Ok(()), "the list stays");
     assert_eq!(change(&[4, 4, 4], 6), Err(ChangeError::TooLarge));

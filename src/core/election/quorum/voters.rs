@@ -6,7 +6,7 @@
 //! Then `a b` is a majority of the first list, and `c d e` is one of the last list. So the vote of
 //! `b` counts only together with a majority of `a b c d` (R20).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -21,19 +21,28 @@ impl Voters {
         self == other || count_missing(self, other) + count_missing(other, self) <= 1
     }
 
-    /// Whether a node with this list of voters would get a majority if all `nodes` voted for it.
-    /// Each comes with its own list, which decides whether its vote counts (R19 and R20 of
+    /// Whether a `candidate` with this list of voters would get a majority if all `nodes` voted for
+    /// it. Each comes with its own list, which decides whether its vote counts (R19 and R20 of
     /// `PROTOCOL.md`).
     pub(crate) fn would_elect<'a>(
         &self,
+        candidate: MemberId,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
     ) -> bool {
+        self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.needed()
+    }
+
+    /// How many of the votes of these `nodes` count for a node with this list.
+    pub(super) fn count_votes<'a>(
+        &self,
+        nodes: impl Iterator<Item = (MemberId, &'a Self)>,
+    ) -> usize {
         let votes: Vec<_> = nodes.filter(|(_, list)| self.is_compatible(list)).collect();
         let has_majority = |list: &Self| list.is_majority(votes.iter().map(|(id, _)| *id));
         let counted = votes
             .iter()
             .filter(|(_, list)| *list == self || has_majority(list));
-        self.is_majority(counted.map(|(id, _)| *id))
+        counted.filter(|(id, _)| self.contains(*id)).count()
     }
 
     fn is_majority(&self, nodes: impl Iterator<Item = MemberId>) -> bool {
@@ -93,6 +102,8 @@ pub struct KnownLists {
     pub(super) own: Voters,
     /// The list of each node, including this one.
     pub(super) by_node: BTreeMap<MemberId, Voters>,
+    /// The nodes that grant no votes yet (R14 of `PROTOCOL.md`).
+    pub(super) starting: BTreeSet<MemberId>,
 }
 
 /// Why a running node can't change its list of voters (R21 of `PROTOCOL.md`).
@@ -105,12 +116,27 @@ pub enum ChangeError {
         /// The voters that are silent, or have neither the present list nor the new one.
         lagging: Vec<MemberId>,
     },
+    /// The added voter doesn't run, or can't vote yet.
+    NewVoterAbsent(MemberId),
+    /// No majority of the new list runs and can vote.
+    NoMajority {
+        /// The voters of the new list that don't.
+        absent: Vec<MemberId>,
+    },
 }
 
 impl KnownLists {
+    /// Whether a node runs, with any list.
+    pub fn is_running(&self, node: MemberId) -> bool {
+        self.by_node.contains_key(&node)
+    }
+
     /// Checks that a reload or an upgrade may change this node's list of voters to `new` (R21 of
     /// `PROTOCOL.md`).
     pub fn check_change(&self, new: &Voters) -> Result<(), ChangeError> {
+        if *new == self.own {
+            return Ok(());
+        }
         if !self.own.is_compatible(new) {
             return Err(ChangeError::TooLarge);
         }
@@ -122,10 +148,22 @@ impl KnownLists {
         };
         let (up_to_date, lagging): (Vec<_>, Vec<_>) =
             self.own.ids().iter().copied().partition(is_up_to_date);
-        if *new == self.own || up_to_date.len() >= self.own.needed() {
-            Ok(())
+        if up_to_date.len() < self.own.needed() {
+            return Err(ChangeError::Unfinished { lagging });
+        }
+        // A node that has missed a change may always follow the majority.
+        let has_new_list = |id: &MemberId| self.by_node.get(id) == Some(new);
+        if new.is_majority(new.ids().iter().copied().filter(has_new_list)) {
+            return Ok(());
+        }
+        let votes = |id: &MemberId| is_up_to_date(id) && !self.starting.contains(id);
+        let (voting, absent): (Vec<_>, Vec<_>) = new.ids().iter().copied().partition(votes);
+        if let Some(added) = absent.iter().find(|id| !self.own.contains(**id)) {
+            Err(ChangeError::NewVoterAbsent(*added))
+        } else if voting.len() < new.needed() {
+            Err(ChangeError::NoMajority { absent })
         } else {
-            Err(ChangeError::Unfinished { lagging })
+            Ok(())
         }
     }
 }
