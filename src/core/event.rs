@@ -186,6 +186,8 @@ pub enum Input {
     /// The node is stopping: hand over every VIP and acquire none. A second request ends the
     /// draining.
     Shutdown,
+    /// Whether a new daemon is starting that will be a witness. This one hands its VIPs over first.
+    BecomesWitness(bool),
 }
 
 impl Input {

@@ -352,6 +352,10 @@ impl Core {
                     effects.push(Output::OverrideChanged { entry });
                 }
             }
+            Input::BecomesWitness(becomes_witness) => {
+                node.becomes_witness = becomes_witness;
+                effects.wakes_all_vips = true;
+            }
             Input::Synced => node.readiness.set_synced(),
             Input::Shutdown => {
                 node.record_stop_request(now);

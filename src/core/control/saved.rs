@@ -39,11 +39,12 @@ pub struct SavedState {
 
 impl Core {
     /// Whether [`save`](Self::save) would lose nothing important now: this node is neither
-    /// acquiring nor releasing a VIP.
+    /// acquiring nor releasing a VIP, and a future witness holds none.
     pub fn can_save(&self, now: Time) -> bool {
+        let is_inherited = |until| now < until && !self.node.becomes_witness;
         self.vips
             .iter()
-            .all(|vip| vip.is_at_rest() && vip.hold_until().is_none_or(|until| now < until))
+            .all(|vip| vip.is_at_rest() && vip.hold_until().is_none_or(is_inherited))
     }
 
     /// The state for a new daemon. Also advertises and renews the holds, so that the new daemon has

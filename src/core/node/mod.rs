@@ -77,6 +77,8 @@ pub(crate) struct NodeState {
     /// When this node last released a VIP.
     pub(crate) released_at: Option<Time>,
     pub(crate) stop: Option<Stop>,
+    /// See [`Input::BecomesWitness`](crate::Input::BecomesWitness).
+    pub(crate) becomes_witness: bool,
 }
 
 impl NodeState {
@@ -107,6 +109,7 @@ impl NodeState {
             guard_runs: true,
             released_at: None,
             stop: None,
+            becomes_witness: false,
             settings: Arc::new(settings),
         };
         (node, vips)

@@ -356,7 +356,7 @@ impl Candidate {
     pub(super) fn host_ineligibility(&self, context: &Context<'_>) -> Option<Cause> {
         let node = context.node;
         let link = self.link.unwrap_or_default();
-        if node.settings.witness || node.is_unlisted(context.now) {
+        if node.settings.witness || node.becomes_witness || node.is_unlisted(context.now) {
             Some(Cause::Ineligible)
         } else if node.stop.is_some() {
             Some(Cause::Shutdown)

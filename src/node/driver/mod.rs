@@ -834,8 +834,15 @@ impl Driver {
             Ok(Checked {
                 changed,
                 method: Method::NewDaemon,
-                ..
+                valid,
             }) => {
+                let is_witness = valid
+                    .node
+                    .config
+                    .cluster
+                    .is_witness(&self.node.identity.name);
+                self.core
+                    .record(Input::BecomesWitness(is_witness), clock::now());
                 return upgrade::start_attempt(
                     self,
                     StartReason::Replace {

@@ -19,7 +19,7 @@ use crate::upgrade::{
     Sockets, StartReason, failure,
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
-use chinthe_core::{Cause, SavedState, VipId};
+use chinthe_core::{Cause, Input, SavedState, VipId};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_privileged::launcher::files::FilesDigest;
@@ -204,6 +204,11 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
 }
 
 fn report_refusal(driver: &mut Driver, reason: StartReason, refused: ErrorReport) {
+    if driver.upgrade.is_none() {
+        driver
+            .core
+            .record(Input::BecomesWitness(false), clock::now());
+    }
     match reason {
         StartReason::Replace { requester, .. } => driver.report_reload(Err(refused), requester),
         StartReason::Trial(answer) => drop(answer.send(Err(refused))),
