@@ -211,6 +211,7 @@ impl Advertiser {
             extension: Some(Extension {
                 listeners: node.paths.host.listeners.clone(),
                 other_address: node.paths.host.other_address,
+                drained_backends: node.drained_backends,
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
             }),
         }

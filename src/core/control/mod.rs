@@ -31,9 +31,9 @@ use crate::guard::{GuardVip, Inherited, VipOrder};
 use crate::members::{Member, MemberState, Members};
 use crate::model::timing::Timing;
 use crate::model::{
-    Advertisement, BackendId, Cause, CheckId, CommandFailure, LinkState, Mac, MemberId, Message,
-    Overrides, PathFailure, Placement, Reason, ServiceId, Settings, Time, Tracked,
-    VipAdvertisement, VipId, VipState,
+    AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, LinkState, Mac, MemberId,
+    Message, Overrides, PathFailure, Placement, Reason, ServiceId, Settings, Time, Tracked,
+    VipAdvertisement, VipId, VipState, hash,
 };
 use crate::node::{Context, NodeState};
 use crate::paths;
@@ -578,6 +578,7 @@ impl Core {
         let NodeState {
             overrides,
             admin_state,
+            drained_backends,
             services,
             settings,
             ..
@@ -586,6 +587,10 @@ impl Core {
         self.effects.wakes_all_vips = true;
         *admin_state = overrides.node(&settings.name, now);
         services.apply_overrides(overrides, now, &mut self.effects);
+        let backends = services.list.iter().flat_map(Service::backends);
+        let drained = backends.filter(|backend| backend.admin() != AdminState::Ready);
+        let sum = drained.fold(0, |sum, backend| sum ^ hash(backend.id().0));
+        self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
         for vip in &mut self.vips {
             vip.candidate.moved_to = overrides.pin(vip.name(), now);
         }

@@ -147,6 +147,8 @@ pub struct Extension {
     pub other_address: Option<IpAddr>,
     /// The members whose multicast advertisements reach the sender, while their unicast ones don't.
     pub only_multicast_from: Vec<MemberId>,
+    /// A hash of the backends that operators have taken out of use, as far as the sender has learned.
+    pub drained_backends: u64,
 }
 
 /// What a node measures at one of its own TCP ports. Of several listeners, the last state counts.

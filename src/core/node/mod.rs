@@ -13,7 +13,7 @@ use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
 use crate::election::quorum::Quorum;
 use crate::event::{Effects, Output};
-use crate::members::Members;
+use crate::members::{Member, Members};
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time, VipSettings,
@@ -63,6 +63,8 @@ pub(crate) struct NodeState {
     pub(crate) overrides: Overrides,
     /// The state that operators have set for this node.
     pub(crate) admin_state: AdminState,
+    /// See [`Extension::drained_backends`](crate::Extension::drained_backends).
+    pub(crate) drained_backends: u64,
     pub(crate) services: Services,
     pub(crate) readiness: Readiness,
     pub(crate) transfers: TransferWait,
@@ -100,6 +102,7 @@ impl NodeState {
             can_vote: false,
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
+            drained_backends: 0,
             services,
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
             transfers: TransferWait::default(),
@@ -220,6 +223,18 @@ impl NodeState {
         if let Some(quorum) = &mut self.quorum {
             quorum.record_resignation(self.settings.me, resignation.vip, resignation.term);
         }
+    }
+
+    /// Whether only one of this node and a member has learned of a backend's drain, or of its end.
+    /// Their backends can't be compared meanwhile.
+    pub(crate) fn has_other_drains_than(&self, member: &Member) -> bool {
+        let theirs = member.advertisement();
+        let drained = theirs
+            .extension
+            .as_ref()
+            .map(|extension| extension.drained_backends);
+        theirs.config == self.settings.config
+            && drained.is_some_and(|hash| hash != self.drained_backends)
     }
 
     /// Each service with its settings, in the file's order.

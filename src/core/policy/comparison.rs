@@ -110,7 +110,7 @@ impl<'a> Measured<'a> {
         counts: ComparedAbilities,
         context: &Context<'_>,
     ) -> Option<Reason> {
-        let others = context
+        let mut others = context
             .members
             .advertising(vip.id)
             .filter(|(_, member, advertised)| {
@@ -120,7 +120,10 @@ impl<'a> Measured<'a> {
                     && advertised.state != VipState::Initialize
                     && member.is_responsive(context.now)
             });
-        others.map(|other| Measured::of(&other)).find_map(|other| {
+        others.find_map(|advertising @ (_, member, _)| {
+            let other = Measured::of(&advertising);
+            let backends = counts.backends && !context.node.has_other_drains_than(member);
+            let counts = ComparedAbilities { backends, ..counts };
             self.lacks(other, vip, counts)
                 .filter(|_| other.lacks(self, vip, ComparedAbilities::ALL).is_none())
         })

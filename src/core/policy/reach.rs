@@ -54,6 +54,9 @@ pub(crate) struct Reach {
     /// Whether this node has lost all backends of a tracked service, and whether the other nodes
     /// have, too.
     loss: BackendLoss,
+    /// Until when a backend's drain, or its end, may not have had its effect on all nodes.
+    #[serde(skip)]
+    drain_spreads_until: Option<Time>,
     /// How much later than another node one node can notice the same failure of a backend.
     #[serde(skip)]
     delay: Duration,
@@ -204,10 +207,17 @@ impl Reach {
             interval * 5 / 4 + ADVERTISEMENT_DELAY
         });
 
+        let has_other_drains = |member| context.node.has_other_drains_than(member);
+        self.drain_spreads_until.take_if(|until| now >= *until);
+        if others().any(|(_, member, _)| has_other_drains(member)) {
+            self.drain_spreads_until = Some(now + ADVERTISEMENT_DELAY);
+        }
         let loss = services().map(Service::loss).max().unwrap_or(Loss::None);
         let mut by_others = ReachedByOthers::default();
         if loss != Loss::None {
-            for (_, member, advertised) in others() {
+            for (_, member, advertised) in
+                others().filter(|(_, member, _)| !has_other_drains(member))
+            {
                 let reached_at = advertised
                     .backends_reached_ago
                     .map(|age| member.advertised_at() - age);
@@ -260,6 +270,7 @@ impl Reach {
         let times = [
             self.backends.deadline(self.delay),
             self.loss.deadline,
+            self.drain_spreads_until,
             self.neighbours.deadline(NEIGHBOURS_DELAY),
         ];
         times.into_iter().flatten().min()
@@ -302,6 +313,7 @@ impl Reach {
     /// Whether this node has lost its backends, and can't tell yet whether the others have, too.
     pub(super) fn is_loss_undecided(&self, now: Time) -> bool {
         self.loss.is_undecided(self.delay, now)
+            || self.drain_spreads_until.is_some() && !self.loss.others.yields
     }
 
     /// Whether this node has lost its backends, and another one was seen to reach them since.
@@ -341,6 +353,7 @@ fn better_connected_priority(vip: &VipSettings, context: &Context<'_>) -> Option
         // Compare only with members that have the same configuration. Others may have other
         // backends.
         .filter(|(_, member, _)| member.advertisement().config == context.node.settings.config)
+        .filter(|(_, member, _)| !context.node.has_other_drains_than(member))
         .map(|(_, _, advertised)| (advertised.reached_backends, advertised.effective_priority))
         .filter(|(reached, _)| *reached > reached_here)
         .max()
