@@ -69,7 +69,7 @@ pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, Output, Transfers};
 pub use self::members::{Advertising, Member, MemberState, Members, Views};
 pub use self::model::*;
-pub use self::policy::{Candidacy, Contribution, Damping};
+pub use self::policy::{Candidacy, Contribution, Damping, Shortage, Spares};
 pub use self::services::{
     Backend, CheckResult, Endpoint, EndpointId, EndpointState, Health, Pool, PoolTarget, Pools,
     Service,

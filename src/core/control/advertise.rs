@@ -185,6 +185,16 @@ impl Advertiser {
         now: Time,
     ) -> Advertisement {
         node.sequence += 1;
+        self.current(node, vips, now)
+    }
+
+    /// This node's state, with the sequence number of its last advertisement.
+    pub(super) fn current(
+        &self,
+        node: &NodeState,
+        vips: &[VipInstance],
+        now: Time,
+    ) -> Advertisement {
         Advertisement {
             sequence: node.sequence,
             broadcast_sequence: None,

@@ -37,7 +37,7 @@ use crate::model::{
 };
 use crate::node::{Context, NodeState};
 use crate::paths;
-use crate::policy::{self, Contribution, group, placement};
+use crate::policy::{self, Contribution, Spares, group, placement};
 use crate::services::{Backend, CheckResult, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
@@ -803,6 +803,18 @@ impl Core {
         let track = &self.vip(vip)?.settings().track;
         let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
         Some(policy::contribution(tracked, *weight, &self.node.services))
+    }
+
+    /// The running nodes, to find out which of them each VIP can do without.
+    pub fn spares(&self, now: Time) -> Spares<'_> {
+        let mut own = self.advertiser.current(&self.node, &self.vips, now);
+        own.vips.sort_unstable_by_key(|vip| vip.vip);
+        let others = self
+            .members()
+            .alive_or_suspect(now)
+            .map(|(id, member)| (id, member.advertisement().clone()));
+        let nodes = others.chain([(self.node.settings.me, own)]).collect();
+        Spares::new(nodes, self.vips.iter().map(VipInstance::settings))
     }
 
     /// Whether a node is this one, or a member that is alive or suspect.

@@ -261,17 +261,15 @@ impl Candidate {
         }
     }
 
-    /// How many tracked checks don't pass on this node, for a VIP with `active = "all"` and
-    /// `local_ports`; otherwise 0. A check without a result counts, so that a starting node gets no
-    /// clients before its program runs.
+    /// See [`VipAdvertisement::failed_checks`](crate::VipAdvertisement::failed_checks). A check without
+    /// a result counts, so that a starting node gets no clients before its program runs.
     pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
-        if !vip.spreads_local_ports() {
-            return 0;
-        }
+        let counts = |check| vip.spreads_local_ports() || vip.program_checks.contains(check);
         let failed = vip.track.iter().filter(|(tracked, weight)| {
-            let result = context.node.services.result(*tracked);
-            matches!(tracked, Tracked::Check(_)) && result.verdict.is_up() != Some(!weight.reverse)
+            let passes =
+                || context.node.services.result(*tracked).verdict.is_up() == Some(!weight.reverse);
+            matches!(tracked, Tracked::Check(check) if counts(check)) && !passes()
         });
         failed.take(MAX_FAILED_CHECKS).count() as u8
     }

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::members::Advertising;
-use crate::model::{Abilities, Reason, VipSettings, VipState};
+use crate::model::{Abilities, Advertisement, Reason, VipAdvertisement, VipSettings, VipState};
 use crate::node::Context;
 
 /// How long a node has to be worse than another before it yields, and better again before that
@@ -52,7 +52,10 @@ impl ComparedAbilities {
 
 impl<'a> Measured<'a> {
     pub(super) fn of((_, member, vip): &Advertising<'a>) -> Self {
-        let advertisement = member.advertisement();
+        Self::advertised(member.advertisement(), vip)
+    }
+
+    pub(super) fn advertised(advertisement: &'a Advertisement, vip: &VipAdvertisement) -> Self {
         Self {
             abilities: &advertisement.abilities,
             usable_services: advertisement.usable_services,
@@ -89,7 +92,9 @@ impl<'a> Measured<'a> {
             // share.
             (
                 Reason::CheckFailed,
-                vip.is_routed && self.failed_checks > other.failed_checks,
+                vip.is_routed
+                    && vip.spreads_local_ports()
+                    && self.failed_checks > other.failed_checks,
             ),
             (Reason::PortClosed, counts.ports && has_closed_port()),
             (

@@ -28,8 +28,10 @@ mod path;
 pub(crate) mod placement;
 mod priority;
 pub(crate) mod reach;
+mod spares;
 
 pub(crate) use self::candidate::{Candidate, SavedCandidate, contribution};
 pub(crate) use self::decision::{Decision, decide, reason_of};
 pub use self::failback::Damping;
 pub use self::priority::{Candidacy, Contribution};
+pub use self::spares::{Shortage, Spares};
