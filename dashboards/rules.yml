@@ -155,7 +155,7 @@ groups:
         # The kinds that other alerts cover are left out.
         expr: |
           max by (cluster, node, kind, subject) (chinthe_node_problems{
-            kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority",
+            kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority|no_spare",
             kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
             kind!~"connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
           })
@@ -278,14 +278,7 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-vip-flapping
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipNoSpare
-        # Drained nodes count as spares, and so do running nodes that are not scraped.
-        expr: |
-          sum by (cluster, vip) (chinthe_vip_eligible)
-            + on (cluster) group_left () sum by (cluster) (
-              (cluster_node:chinthe_member_up:max == 1 unless on (cluster, node) chinthe_build_info)
-                or cluster_node:chinthe_member_drained:max
-            ) < 2
-            unless on (cluster) chinthe_cluster_expected_members == 1
+        expr: max by (cluster, vip) (chinthe_vip_spare_missing) == 1
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -43,6 +43,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         let mut listeners = services.iter().flat_map(|service| &service.listen);
         vip.has_service = listeners.any(|at| vip.is_served_at(at.ip()));
         vip.program_checks = vip.find_program_checks(&checks);
+        vip.follows_primary = vip.has_check_of_primary(&checks, &services);
     }
     resolve_spreading(&mut vips, &services, file, findings);
     unique_names(

@@ -72,6 +72,8 @@ pub struct Vip {
     /// The tracked checks that stand for the VIP's local program: those of a port in `local_ports`,
     /// and without a service also those of another local port or of a process.
     pub program_checks: Vec<CheckId>,
+    /// A check of the VIP or of one of its services has `passes_on = "one"`, so one node at a time can serve.
+    pub follows_primary: bool,
     /// How long the connections at `local_ports` continue after a planned move.
     pub drain_timeout: Duration,
     /// The routes that come and go with the addresses.
@@ -165,6 +167,27 @@ impl Vip {
         check
             .local_port()
             .is_some_and(|port| self.local_ports.contains(&port))
+    }
+
+    /// The value of [`follows_primary`](Self::follows_primary).
+    pub(crate) fn has_check_of_primary(
+        &self,
+        checks: &[Check],
+        services: &[super::Service],
+    ) -> bool {
+        let tracks = |what| self.track.iter().any(|track| track.what == what);
+        let mut used = services.iter().filter(|service| {
+            tracks(Tracked::Service(service.id))
+                || service.listen.iter().any(|at| self.is_served_at(at.ip()))
+        });
+        used.any(|service| {
+            service
+                .backends
+                .iter()
+                .any(|backend| backend.check.passes_on_one)
+        }) || checks
+            .iter()
+            .any(|check| check.passes_on_one && tracks(Tracked::Check(check.id)))
     }
 
     /// Selects the checks for [`program_checks`](Self::program_checks).
@@ -282,6 +305,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         has_service: false,
         path_check: section.get(key::VIP_PATH_CHECK),
         program_checks: Vec::new(),
+        follows_primary: false,
         local_ports: section.get(key::VIP_LOCAL_PORTS).into_iter().collect(),
         drain_timeout: section.get(key::VIP_DRAIN_TIMEOUT),
         routes: routes(section, findings),

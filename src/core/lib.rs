@@ -67,7 +67,7 @@ pub use self::control::{Core, SavedState, ideal_answer, notify, round, superviso
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, Output, Transfers};
-pub use self::members::{Advertising, Member, MemberState, Members, Views};
+pub use self::members::{Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Views};
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, Damping, Shortage, Spares};
 pub use self::services::{

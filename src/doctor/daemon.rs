@@ -36,12 +36,17 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             message,
             ..problem.clone()
         });
-        // An error would send the operator to the firewall of the wrong host.
-        if problem.kind == ProblemKind::ForwardingBlocked && !problem.nodes.contains(&status.node) {
+        // An error would send the operator to the wrong host.
+        let is_elsewhere =
+            problem.kind == ProblemKind::ForwardingBlocked && !problem.nodes.contains(&status.node);
+        if is_elsewhere || problem.kind == ProblemKind::NoSpare {
             finding.level = Level::Warning;
         }
-        // The daemon also reports a forward chain that limits the sources on purpose.
-        if problem.kind == ProblemKind::ForwardingUncertain {
+        // The operator may have arranged these on purpose.
+        if matches!(
+            problem.kind,
+            ProblemKind::ForwardingUncertain | ProblemKind::NoSparePlanned | ProblemKind::Drained
+        ) {
             finding.level = Level::Note;
         }
         findings.push(finding);

@@ -46,7 +46,7 @@ const RESPONSIVE_INTERVALS: u32 = 4;
 /// that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
 /// A direction counts as blocked when this many advertisements in a row are missing.
-pub(crate) const BLOCKED_INTERVALS: u32 = 10;
+pub const BLOCKED_INTERVALS: u32 = 10;
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
 

@@ -9,6 +9,9 @@ use chinthe_config::{Config, Endpoint, Identity};
 use chinthe_core::{Core, MemberState, Time};
 use chinthe_report::status::Peer;
 
+/// How many former members are remembered: twice the size of the largest cluster.
+const MAX_SEEN: usize = 128;
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ExpectedNodes {
@@ -16,7 +19,9 @@ pub(crate) struct ExpectedNodes {
     resolved: BTreeMap<String, Vec<IpAddr>>,
     /// The names of the configured nodes that have shut down cleanly, by address. They are stored
     /// here because the core forgets such a member after a minute.
-    stopped: BTreeMap<IpAddr, String>,
+    pub(crate) stopped: BTreeMap<IpAddr, String>,
+    /// Without `[cluster.nodes]`: the members since the start, each with its last address.
+    seen: BTreeMap<String, IpAddr>,
     pub(crate) edits: Edits,
 }
 
@@ -28,10 +33,15 @@ pub(crate) struct Edits {
     named: Option<BTreeMap<String, Vec<IpAddr>>>,
     /// The nodes that were added or removed, and have not been alive since.
     changed: BTreeMap<String, Vec<IpAddr>>,
+    /// The nodes that were removed from `[cluster.nodes]`, and still run. They count as removed as
+    /// soon as they stop or die.
+    #[serde(default)]
+    leaving: BTreeMap<String, Vec<IpAddr>>,
 }
 
 impl Edits {
-    fn update(&mut self, named: BTreeMap<String, Vec<IpAddr>>, alive: &[IpAddr]) {
+    fn update(&mut self, named: BTreeMap<String, Vec<IpAddr>>, alive: &BTreeMap<IpAddr, &str>) {
+        self.changed.append(&mut self.leaving);
         if let Some(before) = &self.named {
             let all = before.iter().chain(&named);
             let changed =
@@ -40,11 +50,15 @@ impl Edits {
                 .extend(changed.map(|(name, addresses)| (name.clone(), addresses.clone())));
         }
         self.changed.retain(|name, addresses| {
-            !named
+            let member = named
                 .get(name)
                 .unwrap_or(addresses)
                 .iter()
-                .any(|address| alive.contains(address))
+                .find_map(|address| alive.get(address));
+            if member == Some(&name.as_str()) && !named.contains_key(name) {
+                self.leaving.insert(name.clone(), addresses.clone());
+            }
+            member.is_none()
         });
         self.named = Some(named);
     }
@@ -92,22 +106,35 @@ impl ExpectedNodes {
         let alive = core
             .members()
             .alive_or_suspect(now)
-            .map(|(_, member)| member.address());
-        self.edits.update(named, &alive.collect::<Vec<_>>());
+            .map(|(_, member)| (member.address(), member.name()));
+        self.edits.update(named, &alive.collect());
         for (_, member) in core.members().iter() {
+            if self.seen.len() < MAX_SEEN {
+                self.seen.insert(member.name().into(), member.address());
+            }
             if member.state(now) == MemberState::Left {
                 self.stopped.insert(member.address(), member.name().into());
             } else {
-                self.stopped.remove(&member.address());
+                self.stopped
+                    .retain(|address, name| *address != member.address() && name != member.name());
             }
         }
+        self.seen.retain(|_, address| {
+            config.cluster.nodes.is_empty() && !self.edits.is_removed(*address)
+        });
         if !self.stopped.is_empty() {
             let named: BTreeSet<IpAddr> = self
                 .named(config)
                 .flat_map(|(_, addresses)| addresses)
                 .collect();
-            self.stopped.retain(|address, _| named.contains(address));
+            self.stopped
+                .retain(|address, name| named.contains(address) || self.seen.contains_key(name));
         }
+    }
+
+    /// The names of the members since the start, if the configuration has no `[cluster.nodes]`.
+    pub(crate) fn seen(&self) -> impl Iterator<Item = String> {
+        self.seen.keys().cloned()
     }
 
     /// The names of the configured nodes that have shut down cleanly.
@@ -258,26 +285,30 @@ mod tests {
     }
 
     #[test]
-    fn a_node_counts_as_removed_only_if_it_has_not_been_alive_since() {
+    fn a_node_counts_as_removed_when_it_is_off_but_a_former_seed_only_if_it_has_not_run_since() {
         let [ha2, ha3] = [22, 23].map(|host| IpAddr::from([192, 168, 56, host]));
         let both = BTreeMap::from([("ha2".to_owned(), vec![ha2]), ("ha3".to_owned(), vec![ha3])]);
         let mut edits = Edits::default();
-        edits.update(both.clone(), &[]);
+        edits.update(both.clone(), &BTreeMap::new());
         let peer = Peer {
             name: "ha3".into(),
             address: None,
         };
         assert!(!edits.is_added(&peer), "it was named from the start");
-        edits.update(BTreeMap::new(), &[ha2]);
-        edits.update(BTreeMap::new(), &[]);
+        edits.update(BTreeMap::new(), &[(ha2, "only a seed")].into());
+        edits.update(BTreeMap::new(), &BTreeMap::new());
         assert_eq!(
             [ha2, ha3].map(|address| edits.is_removed(address)),
             [false, true]
         );
-        edits.update(both.clone(), &[]);
+        edits.update(both.clone(), &BTreeMap::new());
         assert!(edits.is_added(&peer) && !edits.is_removed(ha3));
-        edits.update(both, &[ha3]);
+        edits.update(both, &[(ha3, "ha3")].into());
         assert!(!edits.is_added(&peer));
+        edits.update(BTreeMap::new(), &[(ha3, "ha3")].into());
+        assert!(!edits.is_removed(ha3), "it still runs");
+        edits.update(BTreeMap::new(), &BTreeMap::new());
+        assert!(edits.is_removed(ha3));
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! | `h` | health views: one letter for each backend; the services in the order of their ids |
 //! | `num` | the number in the file of each check, if it has one |
 //! | `sec` | the ids of the accepted secrets |
+//! | `off` | the nodes that have stopped cleanly |
 //! | `t0` | when the cluster started |
 //! | `pb/N` | a [`Problem`] that only this node may see |
 //! | `rl` | this node's request in a reload of all nodes |
@@ -46,6 +47,7 @@ const CHECKS: &str = "chk";
 const HEALTH: &str = "h";
 const NUMBERS: &str = "num";
 const SECRETS: &str = "sec";
+const STOPPED: &str = "off";
 const CLUSTER_START: &str = "t0";
 const LEFT_OUT: &str = "out";
 const RELOAD: &str = "rl";
@@ -392,6 +394,21 @@ fn verdict(letter: char) -> Option<Verdict> {
         .iter()
         .copied()
         .find(|verdict| self::letter(*verdict) == letter)
+}
+
+/// The gossip key and value for the nodes that have stopped cleanly, by address.
+pub(crate) fn stopped_value(nodes: &BTreeMap<std::net::IpAddr, String>) -> (String, String) {
+    let value = if nodes.is_empty() {
+        String::new()
+    } else {
+        write(nodes)
+    };
+    (STOPPED.into(), value)
+}
+
+/// The nodes that another one has published with [`stopped_value`].
+pub(crate) fn stopped(values: &BTreeMap<String, String>) -> BTreeMap<std::net::IpAddr, String> {
+    read(values, STOPPED).unwrap_or_default()
 }
 
 pub(crate) fn secret_value(ids: &[u32]) -> (String, String) {

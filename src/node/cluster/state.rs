@@ -45,6 +45,8 @@ pub(crate) struct MemberValues {
     pub(crate) secret_ids: BTreeMap<String, Vec<u32>>,
     /// The problems that each member sees, by the member's name.
     problems: BTreeMap<String, Vec<Problem>>,
+    /// The nodes that have stopped according to any member, by address.
+    stopped: BTreeMap<IpAddr, String>,
 }
 
 /// Each other member's results of the checks. Members with another
@@ -69,6 +71,19 @@ impl ClusterState {
             started: gossip_keys::wall_clock(),
             ..Self::default()
         }
+    }
+
+    /// Updates the expected nodes. A node that has started later learns from the others which ones have
+    /// stopped. Returns whether these have changed.
+    pub(crate) fn update_expected_nodes(&mut self, core: &Core, node: &Node, now: Time) -> bool {
+        let expected = &mut self.expected_nodes;
+        let before = expected.stopped.clone();
+        expected.stopped.extend(self.others.stopped.clone());
+        expected.stopped.retain(|address, name| {
+            *name != node.identity.name && *address != node.identity.address
+        });
+        expected.update(core, &node.config, now);
+        expected.stopped != before
     }
 
     /// The address of each node's admin server as text, by name. This node always stays listed.
@@ -128,6 +143,7 @@ impl ClusterState {
                 .extend(results.map(|results| (member, results)));
             if entry.live {
                 changes.live.push(entry.address);
+                others.stopped.extend(gossip_keys::stopped(&entry.values));
             }
             others
                 .problems

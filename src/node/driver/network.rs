@@ -372,6 +372,7 @@ impl Network {
             let values = gossip_keys::node_values(core, node, own_address(node));
             self.gossip.publish(values.into_iter().chain([
                 gossip_keys::secret_value(&secrets.ids()),
+                gossip_keys::stopped_value(&self.cluster.expected_nodes.stopped),
                 gossip_keys::cluster_start_value(self.cluster.started),
             ]));
         }

@@ -8,11 +8,14 @@ use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use chinthe_config::{self as config, CheckKind, Config};
 use chinthe_core::{
-    AdminState, Backend, Cause, CheckId, CheckResult, Contribution, Endpoint, Member, MemberState,
-    Quorum, Reason, Service, Tracked, Verdict, VipInstance, VipState, Weight,
+    AdminState, BLOCKED_INTERVALS, Backend, Cause, CheckId, CheckResult, CommandFailure,
+    Contribution, Endpoint, Member, MemberState, Quorum, Reason, Service, Tracked, Verdict,
+    VipInstance, VipState, Weight,
 };
 use chinthe_proxy::Counters;
-use chinthe_report::status::{Checked, InterfaceFault, Problem, ProblemKind, Unusable};
+use chinthe_report::status::{
+    BackendName, Checked, InterfaceFault, Problem, ProblemKind, Unusable,
+};
 use chinthe_wire::member_id;
 
 /// After this time the status no longer says that the node is starting, even if a VIP still has no
@@ -21,10 +24,6 @@ const START_TIME: Duration = Duration::from_secs(10);
 
 /// Added to the delay of a problem, for the time between the start of a node and its first status.
 const MARGIN: Duration = Duration::from_secs(1);
-
-/// One-way traffic is reported if a member has received no advertisement from this node for this
-/// many intervals.
-const DEAF_INTERVALS: u32 = 10;
 
 /// Whether the node has run long enough to judge the cluster's health. Until then the status says
 /// that the node is starting.
@@ -57,6 +56,7 @@ pub(crate) fn find(
     };
     search.in_node();
     search.in_members();
+    search.in_spares();
     search.in_options();
     config
         .checks
@@ -94,6 +94,9 @@ impl Search<'_> {
             // A node whose messages are refused is reported only with that reason.
             let is_refused = found.iter().any(|problem| matches!(problem, Problem::PeerRefused { peer: other, .. } | Problem::NameTaken { peer: other } if *other == peer));
             found.extend((!is_refused).then_some(Problem::MemberMissing { peer }));
+        }
+        if is_near_limit(self.counters.proxied, self.counters.connections_limit) {
+            found.push(Problem::LimitNear { service: None });
         }
         if !snapshot.is_ready() {
             let unmet = snapshot
@@ -137,6 +140,14 @@ impl Search<'_> {
         let Snapshot {
             core, node, now, ..
         } = self.snapshot;
+        let own_name = &node.identity.name;
+        let only_multicast = |member: &str, sender: &str| Problem::OneWayTraffic {
+            member: member.into(),
+            sender: Some(sender.into()),
+        };
+        let senders = core.members().only_multicast(*now);
+        self.found
+            .extend(senders.map(|(_, sender)| only_multicast(own_name, sender.name())));
         let mut members = core.members().iter().collect::<Vec<_>>();
         members.sort_by_key(|(_, other)| other.name());
         for (_, other) in members {
@@ -159,10 +170,14 @@ impl Search<'_> {
                     let has_other_config =
                         config::hex(&other.advertisement().config) != node.digest;
                     let limit =
-                        other.advertisement().interval.max(core.interval()) * DEAF_INTERVALS;
+                        other.advertisement().interval.max(core.interval()) * BLOCKED_INTERVALS;
                     let last_receipt = other.last_receipt_from(member_id(&node.identity.name));
                     let is_deaf =
                         last_receipt.is_none_or(|at| other.advertised_at().since(at) > limit);
+                    let extension = other.advertisement().extension.as_ref();
+                    let misses_unicast = extension.is_some_and(|theirs| {
+                        theirs.only_multicast_from.contains(&member_id(own_name))
+                    });
                     let ahead = milliseconds_ahead(other, wall_clock(), *now);
                     let found = [
                         configured.map(|&configured| Problem::AddressDiffers {
@@ -174,7 +189,11 @@ impl Search<'_> {
                             member: member(),
                             address,
                         }),
-                        is_deaf.then(|| Problem::OneWayTraffic { member: member() }),
+                        is_deaf.then(|| Problem::OneWayTraffic {
+                            member: member(),
+                            sender: None,
+                        }),
+                        misses_unicast.then(|| only_multicast(other.name(), own_name)),
                         Problem::of_clock(
                             other.name(),
                             Duration::from_millis(ahead.unsigned_abs()),
@@ -184,6 +203,47 @@ impl Search<'_> {
                     self.found.extend(found.into_iter().flatten());
                 }
             }
+        }
+    }
+
+    /// Finds what the cluster lacks for the next failure.
+    fn in_spares(&mut self) {
+        let Self {
+            snapshot, found, ..
+        } = self;
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (vip, missing) in snapshot.missing_spares() {
+            groups.entry(missing).or_default().push(vip);
+        }
+        for (missing, vips) in groups {
+            let vips = vips.into_iter().collect();
+            found.push(if missing.plan.is_some() {
+                Problem::NoSparePlanned { vips, missing }
+            } else {
+                Problem::NoSpare { vips, missing }
+            });
+        }
+        found.extend(
+            snapshot
+                .cluster
+                .expected_nodes
+                .stopped()
+                .map(|member| Problem::NodeStopped { member }),
+        );
+
+        let mut drained = Vec::from_iter(snapshot.drained_nodes());
+        for service in snapshot.core.services() {
+            let backends = service
+                .backends()
+                .iter()
+                .filter(|backend| backend.admin() != AdminState::Ready);
+            drained
+                .extend(backends.map(|backend| BackendName::from((service, backend)).to_string()));
+        }
+        if !drained.is_empty() {
+            found.push(Problem::Drained {
+                targets: drained.into_iter().collect(),
+            });
         }
     }
 
@@ -252,10 +312,25 @@ impl Search<'_> {
                         .is_some_and(|result| result.verdict == Verdict::Up)
                         && core.is_present(*member, *now)
                 });
-        if result.verdict != Verdict::Down
-            || passes_elsewhere
-            || is_harmless(&node.config, check.id, result)
-        {
+        if result.verdict != Verdict::Down || is_harmless(&node.config, check.id, result) {
+            return;
+        }
+        let failure = core
+            .checks()
+            .get(&check.id)
+            .and_then(|health| health.failure().cloned());
+        if passes_elsewhere {
+            // With a check that only connects, a closed port is the usual sign of the other role.
+            if let (CheckKind::Server(server), Some(CommandFailure::Server(failure))) =
+                (&check.kind, failure)
+                && !matches!(server.kind, config::HealthCheckKind::Connect)
+                && !failure.is_reply()
+            {
+                self.found.push(Problem::ReplicaSilent {
+                    check: check.name.clone(),
+                    failure: *failure,
+                });
+            }
             return;
         }
         let checked = match &check.kind {
@@ -265,10 +340,6 @@ impl Search<'_> {
             CheckKind::Interface(name) => Checked::Interface(name.clone()),
             CheckKind::File(_) => Checked::File,
         };
-        let failure = core
-            .checks()
-            .get(&check.id)
-            .and_then(|health| health.failure().cloned());
         self.found.push(Problem::CheckFails {
             check: check.name.clone(),
             checked,
@@ -351,7 +422,7 @@ impl Search<'_> {
         let Snapshot { core, now, .. } = self.snapshot;
         let id = configured.id;
         let Some(holder) = core.holder(id, *now) else {
-            let candidates = self.snapshot.explainer().candidates(configured);
+            let candidates = self.snapshot.candidates(configured);
             let is_address_answered = candidates.iter().any(|candidate| {
                 candidate.eligible
                     && matches!(
@@ -486,6 +557,21 @@ impl Search<'_> {
             });
         }
 
+        self.in_limits(service, configured);
+        self.in_replies(service);
+        for backend in service.backends() {
+            let should_serve =
+                backend.verdict() == Verdict::Up && backend.admin() == AdminState::Ready;
+            if should_serve && incidents.has_refused(backend.id(), *now) {
+                self.found.push(Problem::BackendRefuses {
+                    backend: (service, backend).into(),
+                });
+            }
+        }
+    }
+
+    fn in_limits(&mut self, service: &Service, configured: &config::Service) {
+        let incidents = &self.snapshot.incidents;
         let counted = self.counters.services.get(&service.id());
         let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
         let own_limit = configured.max_connections.unwrap_or(0) as u64;
@@ -504,9 +590,11 @@ impl Search<'_> {
                     .map(|source| source.to_string()),
                 is_own_limit: own_limit > 0 && !is_node_full,
             });
+        } else if counted.is_some_and(|counted| is_near_limit(counted.active, own_limit)) {
+            self.found.push(Problem::LimitNear {
+                service: Some(configured.name.clone()),
+            });
         }
-
-        self.in_replies(service);
     }
 
     /// Whether a client was turned away, and no place has been free since. The next client of a quiet
@@ -676,6 +764,11 @@ fn is_harmless(config: &Config, check: CheckId, result: CheckResult) -> bool {
                 result.number.map_or(reverse, |number| !excludes(number))
             },
         )
+}
+
+/// The threshold of the alerts for a near limit. The `limit` 0 is none.
+fn is_near_limit(active: u64, limit: u64) -> bool {
+    limit > 0 && active * 5 > limit * 4
 }
 
 /// The problem of a member that runs, but gives this node no vote that counts.

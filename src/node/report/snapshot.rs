@@ -16,11 +16,13 @@ use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
     AdminState, Backend, CheckFailure, Contribution, Core, Member, MemberId, MemberState,
-    OverrideTarget, OverrideValue, Service, Time, Tracked, Verdict, Views, VipId,
+    OverrideTarget, OverrideValue, Service, Shortage, Time, Tracked, Verdict, Views, VipId,
 };
 use chinthe_proxy::Counters;
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
-use chinthe_report::status::{self, Fence, Peer, Problem, ProblemText, Status, Summary};
+use chinthe_report::status::{
+    self, Fence, MissingSpare, NoSparePlan, Peer, Problem, ProblemText, Status, Summary,
+};
 use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
 use chinthe_wire::{member_id, vip_id};
 
@@ -83,20 +85,16 @@ impl Snapshot {
             own.iter()
                 .map(|problem| (&*self.node.identity.name, problem)),
         );
+        let missing_spares = self.missing_spares();
         let with_outages = |configured| {
             let mut vip = self.vip(configured, &published)?;
+            vip.missing_spare = missing_spares.get(&vip.name).cloned();
             vip.outages = outages::of_programs(configured, config, &vip, &problems);
             Some(vip)
         };
         let vips: Vec<_> = config.vips.iter().filter_map(with_outages).collect();
         let nodes_up = self.nodes_up();
         let stopped_nodes = self.stopped_nodes(&nodes_up);
-        let drained_nodes = nodes_up
-            .keys()
-            .chain(&stopped_nodes)
-            .filter(|name| self.core.overrides().node(name, self.now) != AdminState::Ready)
-            .cloned()
-            .collect();
         Status {
             cluster: cluster.name.clone(),
             node: self.node.identity.name.clone(),
@@ -139,7 +137,7 @@ impl Snapshot {
                 .collect(),
             nodes_up,
             stopped_nodes,
-            drained_nodes,
+            drained_nodes: self.drained_nodes(),
             proxy: status::Proxy {
                 workers: counters.workers,
                 connections_limit: counters.connections_limit,
@@ -244,6 +242,60 @@ impl Snapshot {
         all.filter(|name| !nodes_up.contains_key(name)).collect()
     }
 
+    /// The names of all nodes of the cluster, whether they run or not.
+    fn all_nodes(&self) -> BTreeSet<String> {
+        let nodes_up = self.nodes_up();
+        let mut all = self.stopped_nodes(&nodes_up);
+        all.extend(
+            nodes_up
+                .into_keys()
+                .chain(self.cluster.expected_nodes.seen()),
+        );
+        all
+    }
+
+    pub(super) fn drained_nodes(&self) -> BTreeSet<String> {
+        let mut drained = self.all_nodes();
+        drained.retain(|name| self.core.overrides().node(name, self.now) != AdminState::Ready);
+        drained
+    }
+
+    /// The VIPs whose service would end with the failure of one more node, by name.
+    pub(super) fn missing_spares(&self) -> BTreeMap<String, MissingSpare> {
+        let config = &self.node.config;
+        let cluster = &config.cluster;
+        let spares = self.core.spares(self.now);
+        let may_hold = |name: &&String| !cluster.is_witness(name);
+        let is_single = self.all_nodes().iter().filter(may_hold).count() < 2;
+        let drained = self.drained_nodes();
+        let plan = |vip: &config::Vip, shortage| match shortage {
+            Shortage::NoMajority if cluster.nodes.len() < 3 => Some(NoSparePlan::TwoVoters),
+            // A drained node votes for as long as it runs.
+            Shortage::NoMajority => {
+                let is_off = |name: &String| !self.core.is_present(member_id(name), self.now);
+                drained.iter().any(is_off).then_some(NoSparePlan::Drain)
+            }
+            _ if is_single => Some(NoSparePlan::SingleNode),
+            _ if vip.follows_primary => Some(NoSparePlan::Primary),
+            _ => drained.iter().find(may_hold).map(|_| NoSparePlan::Drain),
+        };
+        let missing = config.vips.iter().filter_map(|vip| {
+            self.core.holder(vip.id, self.now)?;
+            let needed = spares.needed_nodes(vip.id);
+            // An unplanned shortage goes first.
+            let shortage = *needed
+                .values()
+                .max_by_key(|shortage| (plan(vip, **shortage).is_none(), **shortage))?;
+            let missing = MissingSpare {
+                needed_nodes: needed.keys().map(|id| self.member_name(*id)).collect(),
+                shortage,
+                plan: plan(vip, shortage),
+            };
+            Some((vip.name.clone(), missing))
+        });
+        missing.collect()
+    }
+
     /// Whether an override differs from the default, and applies to something in the configuration.
     /// A backend's override for one service and its override for all services replace each other:
     /// only the later one has an effect.
@@ -284,7 +336,17 @@ impl Snapshot {
         }
     }
 
-    pub(super) fn explainer(&self) -> Explainer<'_> {
+    /// The nodes that are configured for a VIP, without those that were removed from the cluster.
+    pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
+        let mut candidates = self.explainer().candidates(vip);
+        candidates.retain(|candidate| {
+            let member = self.core.members().get(member_id(&candidate.node));
+            member.is_none_or(|member| !self.is_removed(member))
+        });
+        candidates
+    }
+
+    fn explainer(&self) -> Explainer<'_> {
         let Self {
             core,
             node:
@@ -334,7 +396,11 @@ impl Snapshot {
             last_seen: None,
         }];
         let wall_clock = Timestamp::now();
-        members.extend(core.members().iter().map(|(_, member)| {
+        let listed = core
+            .members()
+            .iter()
+            .filter(|(_, member)| !self.is_removed(member));
+        members.extend(listed.map(|(_, member)| {
             status::Member {
                 name: member.name().into(),
                 address: member.address().to_string(),
@@ -450,7 +516,8 @@ impl Snapshot {
             path_checks: self.path_checks(vip),
             own_path_checks: paths::results(core, vip.id),
             outages: BTreeMap::new(),
-            candidates: self.explainer().candidates(vip),
+            missing_spare: None,
+            candidates: self.candidates(vip),
             draining_connections: election.draining_connections(),
             shares: serving
                 .iter()

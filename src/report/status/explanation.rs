@@ -45,6 +45,14 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
     }
     let mut text = String::new();
     table.write(&mut text, width);
+    if let Some(missing) = &vip.missing_spare {
+        writeln!(
+            text,
+            "\nThere is no spare node: {}.",
+            clean(&missing.text())
+        )
+        .expect("a String takes all");
+    }
     if let Some(results) = vip.path_text() {
         writeln!(text, "\nThe path check {}.", clean(&results)).expect("a String takes all");
     }

@@ -33,7 +33,9 @@ use chinthe_proxy::ServiceCounters;
 
 pub use self::backend::{Backend, Endpoint};
 pub use self::connections::{Connection, ProxyConnections};
-pub use self::problem_text::{ProblemText, copy_command, describe_silent_network, list};
+pub use self::problem_text::{
+    ProblemText, copy_command, describe_shortage, describe_silent_network, list,
+};
 pub use self::problems::*;
 pub use self::verdict::{Outage, Serving};
 
@@ -276,6 +278,9 @@ pub struct Vip {
     pub own_path_checks: BTreeMap<String, bool>,
     /// All members that are configured for the VIP, by descending priority.
     pub candidates: Vec<Candidate>,
+    /// Absent if any one node may fail, or if the VIP isn't served.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_spare: Option<MissingSpare>,
     /// Whether this node's kernel has all of the VIP's addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub address_present: bool,

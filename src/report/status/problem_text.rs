@@ -4,12 +4,12 @@ use serde::{Deserialize, Serialize};
 
 use super::text::duration_text;
 use super::{
-    Checked, CheckedPath, Excerpt, InterfaceFault, Majority, Mismatch, PathError, PathFault,
-    Problem, ProblemKind, Unusable, local_port_name,
+    Checked, CheckedPath, Excerpt, InterfaceFault, Majority, Mismatch, MissingSpare, NoSparePlan,
+    PathError, PathFault, Problem, ProblemKind, Unusable, local_port_name,
 };
 use chinthe_config::{Failure, interface_setting};
-use chinthe_core::CheckFailure;
 use chinthe_core::guard::Part;
+use chinthe_core::{CheckFailure, Shortage};
 
 /// A hint on why a command can fail in the daemon although it works in a shell.
 const RESTRICTIONS: &str = "commands run without privileges, and with the restrictions of the systemd unit (`systemctl cat chinthe`)";
@@ -329,7 +329,18 @@ impl Problem {
                     hint,
                 )
             }
-            Self::OneWayTraffic { member } => {
+            Self::OneWayTraffic {
+                member,
+                sender: Some(sender),
+            } => of_cluster(
+                member,
+                format!("`{member}` receives only the multicast messages of `{sender}`"),
+                "allow 7780/udp between the nodes in both directions",
+            ),
+            Self::OneWayTraffic {
+                member,
+                sender: None,
+            } => {
                 let message = format!(
                     "`{member}` receives nothing from `{node}`, although `{node}` receives its messages"
                 );
@@ -667,6 +678,60 @@ impl Problem {
                     &format!("`chinthe move {vip} {member}` moves it at once"),
                 )
             }
+            Self::NoSpare { vips, missing } | Self::NoSparePlanned { vips, missing } => {
+                let first = vips.first.first().map_or("", String::as_str);
+                let vips = vips.text("", ", ", |vip| format!("`{vip}`"));
+                let hint = match missing.plan {
+                    None => &format!(
+                        "switch no node off; start or repair the missing one. `chinthe explain {first}` lists the nodes"
+                    ),
+                    Some(NoSparePlan::SingleNode) => "a second node gives high availability",
+                    Some(NoSparePlan::TwoVoters) => {
+                        "add a third node, for example a `witness`, or use `quorum = \"none\"`"
+                    }
+                    Some(NoSparePlan::Primary) => {
+                        "the VIP follows a primary, so another node can serve only after its promotion"
+                    }
+                    Some(NoSparePlan::Drain) => {
+                        "switch no other node off until the drained one is back and `ready`"
+                    }
+                };
+                of_cluster(
+                    first,
+                    format!("no spare node for {vips}: {}", missing.text()),
+                    hint,
+                )
+            }
+            Self::NodeStopped { member } => of_cluster(
+                member,
+                format!("`{member}` has stopped"),
+                "start chinthe there; if it is gone for good, remove it from `[cluster.nodes]` and `seeds`",
+            ),
+            Self::Drained { targets } => of_cluster(
+                targets.first.first().map_or("", String::as_str),
+                targets.text("in drain or maint: ", ", ", |target| format!("`{target}`")),
+                "`chinthe ready` ends that",
+            ),
+            Self::LimitNear { service } => of_node(
+                service.as_deref().unwrap_or(node),
+                format!(
+                    "`{node}` has over 80 % of the connections that it may have{}",
+                    names(" for ", service)
+                ),
+                "at the limit new clients wait; raise `max_connections`",
+            ),
+            Self::BackendRefuses { backend } => of_node(
+                &backend.to_string(),
+                format!(
+                    "connections of `{node}` to `{backend}` fail, although it passes its health check"
+                ),
+                describe_unusable(Unusable::Refuses).1,
+            ),
+            Self::ReplicaSilent { check, failure } => of_node(
+                check,
+                format!("check `{check}` gets no reply on `{node}`: {failure}"),
+                "if a replica should run there, start it; otherwise it can't become the primary",
+            ),
             Self::Other(kind) => of_node(
                 node,
                 format!("`{node}` has a problem that this version doesn't know: {kind}"),
@@ -774,6 +839,27 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             ),
             "`sudo chinthe doctor` on that node prints the commands for ufw, firewalld or nftables; a proxied service needs `input` and `output`, one in the kernel needs `forward`",
         ),
+    }
+}
+
+impl MissingSpare {
+    /// What the failure of a needed node would cause, as the end of a sentence.
+    pub fn text(&self) -> String {
+        let nodes = self.needed_nodes.iter().map(|node| format!("`{node}`"));
+        format!(
+            "without {}, {}",
+            list("", nodes, " or "),
+            describe_shortage(self.shortage)
+        )
+    }
+}
+
+/// Why a VIP would not be served, as the end of a sentence.
+pub fn describe_shortage(shortage: Shortage) -> &'static str {
+    match shortage {
+        Shortage::NoEligibleNode => "no node could hold the VIP",
+        Shortage::OnlyWorseNodes => "the remaining nodes could not serve all clients",
+        Shortage::NoMajority => "no node would get a majority",
     }
 }
 

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Majority, Peer};
 use chinthe_config::Failure;
 use chinthe_core::guard::Part;
-use chinthe_core::{Backend, CheckFailure, CommandFailure, FailureKind, Mac, Service};
+use chinthe_core::{Backend, CheckFailure, CommandFailure, FailureKind, Mac, Service, Shortage};
 use chinthe_wire::seal::Reject;
 
 /// Clocks that differ by less than this are no problem: messages take some time, and time servers
@@ -219,6 +219,31 @@ pub enum InterfaceFault {
     Partial,
 }
 
+/// That the failure of one more node would end a VIP's service.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct MissingSpare {
+    /// The nodes that must not fail.
+    pub needed_nodes: BTreeSet<String>,
+    /// What would be missing then.
+    pub shortage: Shortage,
+    /// Why that is as intended; `None` if it isn't.
+    pub plan: Option<NoSparePlan>,
+}
+
+/// Why a VIP is meant to have no spare node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NoSparePlan {
+    /// The cluster has only one node that is no witness.
+    SingleNode,
+    /// Each voter is needed for a majority.
+    TwoVoters,
+    /// The VIP follows a primary.
+    Primary,
+    /// An operator has drained the spare node.
+    Drain,
+}
+
 /// How much a problem matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Severity {
@@ -345,7 +370,7 @@ problems! {
         "A member is silent.";
     MemberMissing(peer: Peer) "member_missing" Degraded Node after 5 s:
         "Nothing arrives from a node that the configuration names.";
-    OneWayTraffic(member: String) "one_way_traffic" Degraded Node after 3 s:
+    OneWayTraffic(member: String, sender: Option<String>) "one_way_traffic" Degraded Node after 3 s:
         "A node receives another one's messages, but not the other way round.";
     InterfaceUnusable(vip: String, interface: String, fault: InterfaceFault) "interface_unusable" Degraded Node after 3 s:
         "A node can't hold a VIP because of the VIP's interface.";
@@ -393,6 +418,20 @@ problems! {
         "The clocks of two nodes differ.";
     PathAvoided(vip: String) "path_avoided" Degraded Node after 0 s:
         "A node doesn't take a VIP back, because other nodes could not reach the services through it.";
+    NoSpare(vips: Excerpt<String>, missing: MissingSpare) "no_spare" Degraded Cluster after 1 s:
+        "The failure of one more node would end the service of a VIP.";
+    NoSparePlanned(vips: Excerpt<String>, missing: MissingSpare) "no_spare_planned" Note Cluster after 0 s:
+        "A VIP has no spare node because of a drain, or because the configuration provides for none.";
+    NodeStopped(member: String) "node_stopped" Note Cluster after 0 s:
+        "A node has stopped cleanly, and has not started again.";
+    Drained(targets: Excerpt<String>) "drained" Note Cluster after 0 s:
+        "An operator has set nodes or backends to drain or maint.";
+    LimitNear(service: Option<String>) "limit_near" Note Node after 30 s:
+        "A service or a node has more than 80 % of the connections that it may have.";
+    BackendRefuses(backend: BackendName) "backend_refuses" Note Node after 25 s:
+        "Connections of clients to a backend fail again and again, although it passes its health check.";
+    ReplicaSilent(check: String, failure: CheckFailure) "replica_silent" Note Node after 0 s:
+        "A check with `passes_on = \"one\"` passes on another node, and gets no reply on this one.";
     AddressDiffers(member: String, address: IpAddr, configured: IpAddr) "address_differs" Note Cluster after 3 s:
         "A node has another address than `[cluster.nodes]` says.";
     NodeUnknown(name: String, option: String) "node_unknown" Note Cluster after 5 s:
@@ -427,6 +466,8 @@ impl ProblemKind {
                 | Self::ServiceWithoutBackend
                 | Self::ServiceSilent
                 | Self::PathAvoided
+                | Self::NoSpare
+                | Self::NoSparePlanned
         )
     }
 }

@@ -308,8 +308,9 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
                 &(vip.state != VipState::Initialize),
                 "Whether this node holds the VIP or could hold it.",
             ),
-            (
-                "chinthe_vip_address_present",
+            ("chinthe_vip_spare_missing", &vip.missing_spare.as_ref().is_some_and(|missing| missing.plan.is_none()),
+"Whether the failure of one more node would end the VIP's service, and neither a drain nor the configuration is the cause."),
+("chinthe_vip_address_present",
                 &vip.address_present,
                 "Whether the kernel has all of the VIP's addresses on this node.",
             ),

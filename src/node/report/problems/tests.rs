@@ -675,7 +675,10 @@ fn a_backend_is_not_silent_if_it_never_replies_or_gets_no_clients_any_more() {
     pair.relay("web1", 1, 0, 0);
     assert_eq!(pair.kinds(), [""; 0]);
     pair.relay("web2", 11, 1, 0);
-    assert_eq!(pair.kinds(), ["service_silent", "backend_silent"]);
+    assert_eq!(
+        pair.kinds(),
+        ["service_silent", "backend_silent", "drained"]
+    );
     pair.set_link(LinkState::WithoutAddress);
     pair.relay("web2", 1, 0, 0);
     assert!(!pair.kinds().contains(&"backend_silent"));
