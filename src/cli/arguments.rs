@@ -155,7 +155,7 @@ For a node, the command returns when the node can hold VIPs again and has those 
 Examples:
   chinthe ready myweb/web1
   chinthe ready --node ha1")]
-    Ready(StateArguments),
+    Ready(ReadyArguments),
     /// Change a backend's share of new connections
     #[command(after_help = "\
 Examples:
@@ -446,6 +446,18 @@ pub(super) struct DrainArguments {
     pub(super) state: StateArguments,
     /// Return only when the node's open connections have ended
     #[arg(long, conflicts_with = "backend")]
+    pub(super) wait: bool,
+    /// Also if a VIP would not be served without the node
+    #[arg(long, conflicts_with = "backend")]
+    pub(super) force: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ReadyArguments {
+    #[command(flatten)]
+    pub(super) state: StateArguments,
+    /// Return only when the backend is up; fail after 5 minutes
+    #[arg(long)]
     pub(super) wait: bool,
 }
 

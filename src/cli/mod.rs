@@ -98,7 +98,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Events(arguments) => events::run(&arguments)?,
         Command::Drain(arguments) => overrides::drain(AdminState::Drain, &arguments)?,
         Command::Maint(arguments) => overrides::drain(AdminState::Maint, &arguments)?,
-        Command::Ready(arguments) => overrides::set_state(AdminState::Ready, &arguments)?,
+        Command::Ready(arguments) => overrides::ready(&arguments)?,
         Command::Weight(arguments) => overrides::set_weight(&arguments)?,
         Command::Move(arguments) => overrides::move_vip(&arguments)?,
         Command::Upgrade { if_new, node } => reload::upgrade(&node, if_new)?,

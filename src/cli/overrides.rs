@@ -1,10 +1,13 @@
 //! `chinthe drain`, `maint`, `ready`, `weight` and `move`: set operator overrides.
 
+use std::time::{Duration, Instant};
+
 use super::admin_target;
 use super::arguments::{
-    DrainArguments, MoveArguments, OverrideArguments, StateArguments, WeightArguments,
+    DrainArguments, MoveArguments, OverrideArguments, ReadyArguments, StateArguments,
+    WeightArguments,
 };
-use super::output::print;
+use super::output::{print, print_error};
 use super::vip_move::{Goal, report_connections};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
@@ -12,21 +15,84 @@ use chinthe_report::admin::{
     self, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
     parse_override_duration, parse_vip, target_text,
 };
+use chinthe_report::status::{Backend, ProblemKind, Status, Verdict};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
+/// How long `ready --wait` waits for a backend, and how often it asks.
+const RISE_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
 pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
-    set_state(state, &arguments.state)?;
+    set_state(state, &arguments.state, arguments.force)?;
     let Some(node) = &arguments.state.node else {
         return Ok(());
     };
     let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
-    report_connections(&target, node, arguments.wait)
+    report_connections(&target, node, arguments.wait)?;
+    let (_, status) = admin::fetch_status(&target)?;
+    let note = status.problems.iter().find(|problem| {
+        matches!(
+            problem.kind,
+            ProblemKind::NoSpare | ProblemKind::NoSparePlanned
+        )
+    });
+    if let Some(note) = note {
+        print_error(&format!("note: {}\n", note.message));
+    }
+    Ok(())
 }
 
-pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result<(), ErrorReport> {
+pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
+    set_state(AdminState::Ready, &arguments.state, false)?;
+    let Some(name) = arguments.state.backend.as_ref().filter(|_| arguments.wait) else {
+        return Ok(());
+    };
+    let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
+    let deadline = Instant::now() + RISE_TIMEOUT;
+    while !is_up(&admin::fetch_status(&target)?.1, name) {
+        if Instant::now() >= deadline {
+            return Err(Failure::new(
+                format!("`{name}` is ready, but not up"),
+                "`chinthe status` has the result of its health check",
+            )
+            .into());
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+    print(&format!("{name} is up\n"))
+}
+
+/// Whether the backends `SERVICE/BACKEND` are up for all nodes that get clients. A replica counts as
+/// up when it replies with its role.
+fn is_up(status: &Status, name: &str) -> bool {
+    let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
+    let gets_clients = |node: &str| status.vips.iter().any(|vip| vip.share_of(node) > 0.0);
+    let passes = |backend: &Backend| {
+        let mut views = backend
+            .views
+            .iter()
+            .filter(|(node, _)| gets_clients(node))
+            .peekable();
+        let has_result = views.peek().is_some() || backend.health == Verdict::Up;
+        backend.has_other_role || has_result && views.all(|(_, view)| *view == Verdict::Up)
+    };
+    let services = status
+        .services
+        .iter()
+        .filter(|service| [&*service.name, "*"].contains(&service_name));
+    services
+        .flat_map(|service| &service.backends)
+        .filter(|backend| backend.name == backend_name)
+        .all(passes)
+}
+
+fn set_state(
+    state: AdminState,
+    arguments: &StateArguments,
+    force: bool,
+) -> Result<(), ErrorReport> {
     let target = match (&arguments.backend, &arguments.node) {
         (_, Some(node)) => parse_node(node),
         (Some(name), None) if parse_node(name).is_ok() => {
@@ -47,6 +113,7 @@ pub(super) fn set_state(state: AdminState, arguments: &StateArguments) -> Result
         OverrideSetting::State(state),
         goal,
         &arguments.common,
+        force,
     )
 }
 
@@ -57,6 +124,7 @@ pub(super) fn set_weight(arguments: &WeightArguments) -> Result<(), ErrorReport>
         setting,
         None,
         &arguments.common,
+        false,
     )
 }
 
@@ -74,6 +142,7 @@ pub(super) fn move_vip(arguments: &MoveArguments) -> Result<(), ErrorReport> {
         setting,
         Some(goal),
         &arguments.common,
+        false,
     )
 }
 
@@ -83,6 +152,7 @@ fn set(
     setting: OverrideSetting,
     goal: Option<Goal>,
     arguments: &OverrideArguments,
+    force: bool,
 ) -> Result<(), ErrorReport> {
     let target = target.map_err(|error| {
         Failure::new(
@@ -105,6 +175,7 @@ fn set(
         target,
         settings: vec![setting],
         duration,
+        force,
     };
 
     let (node, token) = admin_target::target_with_token(&arguments.node)?;
@@ -115,7 +186,7 @@ fn set(
     let overrides = admin::set_override(&node, token.as_deref(), &request)?;
     print(&summary(&request.target, &overrides.entries))?;
     if let Some((goal, (_, before))) = goal.zip(before) {
-        goal.wait(&node, &before)?;
+        goal.wait(&node, &before, force)?;
     }
     Ok(())
 }

@@ -44,8 +44,13 @@ struct Delay {
 
 impl Goal {
     /// Waits until the status of `target` shows the goal, and prints the new holders. `before` is
-    /// from before the override.
-    pub(super) fn wait(&self, target: &ServerAddress, before: &Status) -> Result<(), ErrorReport> {
+    /// from before the override. If the override `is_forced`, a VIP may stay without a holder.
+    pub(super) fn wait(
+        &self,
+        target: &ServerAddress,
+        before: &Status,
+        is_forced: bool,
+    ) -> Result<(), ErrorReport> {
         let began = Instant::now();
         loop {
             // A node can be without an answer for a moment, for example during an upgrade.
@@ -69,7 +74,14 @@ impl Goal {
                         .map(|status| new_holders(before, &status))
                         .unwrap_or_default(),
                 )?;
-                return delay.map_or(Ok(()), |delay| self.report(&delay));
+                return match delay {
+                    Some(Delay {
+                        is_blocked: true,
+                        text,
+                    }) if is_forced => print_report(&format!("note: {text}\n")),
+                    Some(delay) => self.report(&delay),
+                    None => Ok(()),
+                };
             }
             std::thread::park_timeout((waited / 10).clamp(PAUSES.0, PAUSES.1));
         }

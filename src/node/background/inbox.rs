@@ -289,6 +289,7 @@ mod tests {
         let send_request = || {
             let target = chinthe_core::OverrideTarget::Node { node: "ha1".into() };
             let request = OverrideRequest {
+                force: false,
                 target,
                 settings: Vec::new(),
                 duration: None,

@@ -561,6 +561,7 @@ impl Driver {
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
         let target = overrides::check(&self.core, &self.node, request)?;
         let now = clock::now();
+        overrides::check_spares(&self.core, &self.node, request, now)?;
         for setting in &request.settings {
             let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
             self.core.record(

@@ -6,8 +6,9 @@ use std::time::Duration;
 use crate::cluster::gossip_keys::wall_clock;
 use crate::setup::Node;
 use chinthe_config::{Vip, did_you_mean};
-use chinthe_core::{Core, Override, OverrideTarget, Time};
+use chinthe_core::{AdminState, Core, Override, OverrideTarget, Time};
 use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
+use chinthe_report::status::{describe_shortage, list};
 use chinthe_wire::member_id;
 
 /// Checks that the names in an override request exist. Returns the override's target; for a VIP in
@@ -32,6 +33,57 @@ pub(super) fn check(
         }
         other => other.clone(),
     })
+}
+
+/// Refuses the drain of a node unless it may be switched off, together with those that are drained
+/// already.
+pub(super) fn check_spares(
+    core: &Core,
+    node: &Node,
+    request: &OverrideRequest,
+    now: Time,
+) -> Result<(), OverrideRefused> {
+    let OverrideTarget::Node { node: name } = &request.target else {
+        return Ok(());
+    };
+    if request.force || request.settings == [OverrideSetting::State(AdminState::Ready)] {
+        return Ok(());
+    }
+    let members = core.members().iter().map(|(_, member)| member.name());
+    let mut drained: Vec<_> = members.chain([&*node.identity.name]).collect();
+    drained.retain(|other| other != name && core.overrides().node(other, now) != AdminState::Ready);
+    let without: Vec<_> = drained
+        .iter()
+        .copied()
+        .chain([&**name])
+        .map(member_id)
+        .collect();
+    let spares = core.spares(now);
+    let refuse = |reason, may_pass| Err(OverrideRefused::NodeNeeded { reason, may_pass });
+    for vip in core.vips() {
+        let is_served =
+            core.holder(vip.id(), now).is_some() || spares.would_serve(vip.id(), &[]).is_ok();
+        if is_served && let Err(shortage) = spares.would_serve(vip.id(), &without) {
+            let drained = list(
+                " and the drained ",
+                drained.iter().map(|node| format!("`{node}`")),
+                ", ",
+            );
+            let reason = format!(
+                "`{}` would not be served without `{name}`{drained}: {}",
+                vip.name(),
+                describe_shortage(shortage)
+            );
+            return refuse(
+                reason,
+                spares.has_starting_node(&without) || spares.has_unchecked_node(&without),
+            );
+        }
+    }
+    if spares.has_unchecked_node(&without) {
+        return refuse("the ports of another node are not checked yet".into(), true);
+    }
+    Ok(())
 }
 
 /// Builds an override written by this node, with a timestamp that is later than those of all
@@ -141,6 +193,7 @@ mod tests {
         };
         let settings = vec![OverrideSetting::State(AdminState::Drain)];
         let request = OverrideRequest {
+            force: false,
             target,
             settings,
             duration: None,

@@ -152,6 +152,9 @@ impl From<ClientError> for ErrorReport {
                 StatusCode::FORBIDDEN => {
                     "run this command on the node itself: no token is needed there"
                 }
+                StatusCode::CONFLICT => {
+                    "nothing has changed; `chinthe status` shows what the other nodes lack, and `--force` drains the node anyway"
+                }
                 StatusCode::SERVICE_UNAVAILABLE => "see `chinthe status` and the log of that node",
                 _ => "`chinthe status` lists services, backends and nodes",
             },
@@ -208,16 +211,18 @@ pub fn set_override(
     token: Option<&str>,
     order: &OverrideRequest,
 ) -> Result<OverrideList, ClientError> {
+    // The drain of a node can wait for another one's start.
+    let is_for_node = matches!(order.target, chinthe_core::OverrideTarget::Node { .. });
+    let timeout = if is_for_node {
+        RELOAD_TIMEOUT
+    } else {
+        REQUEST_TIMEOUT
+    };
     let post =
         Request::post("/api/v1/administration").header(header::CONTENT_TYPE, "application/json");
     parse(
         target,
-        &request(
-            REQUEST_TIMEOUT,
-            target,
-            with_token(post, token),
-            order.to_json(),
-        )?,
+        &request(timeout, target, with_token(post, token), order.to_json())?,
     )
 }
 

@@ -107,6 +107,14 @@ pub enum OverrideRefused {
         chinthe_core::MAX_OVERRIDES
     )]
     TooMany,
+    /// The node may not be switched off.
+    #[error("{reason}")]
+    NodeNeeded {
+        /// Which VIP needs the node, and why.
+        reason: String,
+        /// Another node is starting, so the same request may succeed in a moment.
+        may_pass: bool,
+    },
 }
 
 /// The nodes that a reload is for.

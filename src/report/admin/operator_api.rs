@@ -19,6 +19,9 @@ const MAX_BODY: usize = 4 << 10;
 /// How long the server waits for the control loop to set an override. That normally takes
 /// milliseconds.
 const OVERRIDE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the drain of a node waits for another one that is starting, and how often it tries.
+const START_TIMEOUT: Duration = Duration::from_secs(25);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the server waits for the result of `adopt`. That is longer than the node waits for
 /// keepalived.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -53,7 +56,26 @@ pub(super) async fn set_override(
         Ok(request) => request,
         Err(error) => return problem(StatusCode::BAD_REQUEST, &error),
     };
-    match result_within(OVERRIDE_TIMEOUT, daemon.set_override(request, operator)).await {
+    let deadline = tokio::time::Instant::now() + START_TIMEOUT;
+    let result = loop {
+        let result = result_within(
+            OVERRIDE_TIMEOUT,
+            daemon.set_override(request.clone(), operator.clone()),
+        )
+        .await;
+        let may_pass = matches!(
+            result,
+            Some(Err(OverrideRefused::NodeNeeded { may_pass: true, .. }))
+        );
+        if !may_pass || tokio::time::Instant::now() >= deadline {
+            break result;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+    match result {
+        Some(Err(OverrideRefused::NodeNeeded { reason, .. })) => {
+            problem(StatusCode::CONFLICT, &reason)
+        }
         Some(Ok(overrides)) => json(&overrides),
         Some(Err(OverrideRefused::UnknownTarget(detail))) => {
             problem(StatusCode::NOT_FOUND, &detail)

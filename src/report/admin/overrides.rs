@@ -31,6 +31,8 @@ pub struct OverrideRequest {
     pub settings: Vec<OverrideSetting>,
     /// How long the override lasts. Without a duration it lasts until the next one replaces it.
     pub duration: Option<Duration>,
+    /// Drain a node even if a VIP would not be served without it.
+    pub force: bool,
 }
 
 /// One overridden setting. In JSON it is a field with the variant's name.
@@ -88,6 +90,7 @@ impl OverrideRequest {
         let holder = json.holder.map(OverrideSetting::Holder);
         let request = Self {
             target: json.target,
+            force: json.force,
             settings: [state, weight, holder].into_iter().flatten().collect(),
             duration: duration.map_err(|error| format!("`for`: {error}"))?,
         };
@@ -133,6 +136,7 @@ impl OverrideRequest {
             weight: None,
             holder: None,
             duration: self.duration.map(duration_text),
+            force: self.force,
         };
         for setting in &self.settings {
             match setting {
@@ -178,6 +182,8 @@ struct RequestJson {
     holder: Option<Option<String>>,
     #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
     duration: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    force: bool,
 }
 
 /// Deserializes a field that is present as `Some`, even if it is `null`. Serde's default would not
@@ -350,6 +356,7 @@ mod tests {
         ];
         for (text, (target, settings, seconds)) in cases {
             let request = OverrideRequest {
+                force: false,
                 target,
                 settings,
                 duration: seconds.map(Duration::from_secs),

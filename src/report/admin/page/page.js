@@ -159,7 +159,8 @@ async function send({ kind, name, state }, node, duration) {
       method: 'POST',
       headers: { 'Content-Type': 'application/json', Authorization: `Bearer ${token}` },
       body: JSON.stringify(request),
-      signal: AbortSignal.timeout(TIMEOUT_MS),
+      // The drain of a node can wait for another one's start.
+      signal: AbortSignal.timeout(kind === 'node' ? 30_000 : TIMEOUT_MS),
     });
     const document = await answer.json();
     if (answer.status === 401) setToken('');

@@ -245,6 +245,7 @@ fn a_client_that_never_completes_its_body_is_disconnected() {
 fn the_client_sends_its_token_and_reports_the_reason_of_a_refusal() {
     let server = with_token("client");
     let drain = |node: &str| OverrideRequest {
+        force: false,
         target: parse_node(node).expect("a valid name"),
         settings: vec![OverrideSetting::State(AdminState::Drain)],
         duration: None,
