@@ -1,12 +1,12 @@
 //! The check that a running node may continue with another list of voters, and its messages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::settings::voters;
 use chinthe_config::{Config, Failure};
-use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Time};
+use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Shortage, Time};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
@@ -16,14 +16,24 @@ use chinthe_wire::member_id;
 pub(crate) struct RunningVoters {
     names: BTreeSet<String>,
     lists: KnownLists,
+    /// For each VIP that only one node can serve: that node.
+    only_nodes: BTreeMap<String, MemberId>,
 }
 
 impl RunningVoters {
     /// The voters of the running node. `None` unless it has `quorum = "majority"`.
     pub(crate) fn of(config: &Config, core: &Core, now: Time) -> Option<Self> {
+        let lists = core.quorum()?.known_lists(core.members(), now);
+        let spares = core.spares(now);
+        let only_nodes = core.vips().iter().filter_map(|vip| {
+            let holder = core.holder(vip.id(), now)?;
+            let shortage = spares.would_serve(vip.id(), &[holder]).err()?;
+            (shortage != Shortage::NoMajority).then(|| (vip.name().to_owned(), holder))
+        });
         Some(Self {
+            only_nodes: only_nodes.collect(),
             names: config.cluster.nodes.keys().cloned().collect(),
-            lists: core.quorum()?.known_lists(core.members(), now),
+            lists,
         })
     }
 
@@ -41,6 +51,29 @@ impl RunningVoters {
             let chosen = all.iter().filter(|name| ids.contains(&member_id(name)));
             list("", chosen.map(|name| format!("`{name}`")), ", ")
         };
+        for vip in &config.vips {
+            let is_retired = |node: &&MemberId| {
+                !new.contains(**node)
+                    || config
+                        .cluster
+                        .witness
+                        .iter()
+                        .any(|name| member_id(name) == **node)
+            };
+            if let Some(node) = self.only_nodes.get(&vip.name).filter(is_retired) {
+                return Err(Failure::new(
+                    format!(
+                        "only {} can serve `{}`, and the new file takes the VIPs from that node",
+                        names(&[*node]),
+                        vip.name
+                    ),
+                    format!(
+                        "`chinthe explain {}` shows what the other nodes lack",
+                        vip.name
+                    ),
+                ));
+            }
+        }
         self.lists.check_change(&new).map_err(|error| match error {
 ChangeError::TooLarge => self.too_large(config),
 ChangeError::Unfinished { lagging } => Failure::new(
