@@ -79,6 +79,7 @@ fn summary(
         changed,
         others,
         other_admin_listeners,
+        warnings,
     }: &Reloaded,
 ) -> String {
     let changes = if changed.is_empty() {
@@ -98,9 +99,20 @@ fn summary(
             "note: the configuration file of `{node}` differs in `admin.listen` or `admin.socket`\n"
         )
     });
+    let warnings = warnings.iter().map(|warning| {
+        format!(
+            "warning: {}\nhint: {}\n",
+            warning.message,
+            warning.hint.as_deref().unwrap_or_default()
+        )
+    });
     format!(
         "reloaded: {changes} (config {config:.8})\n{}",
-        others.chain(differing).chain(notes).collect::<String>()
+        others
+            .chain(differing)
+            .chain(notes)
+            .chain(warnings)
+            .collect::<String>()
     )
 }
 

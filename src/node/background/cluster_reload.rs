@@ -18,7 +18,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::background::inbox::Notification;
@@ -28,22 +28,25 @@ use crate::cluster::reload_messages::{
     Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
 };
 use crate::upgrade::Requester;
-use chinthe_config::{Config, ErrorReport, Failure, admin_listeners_digest};
+use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
 use chinthe_report::admin::{ReloadResult, Reloaded};
-use chinthe_report::status::copy_command;
+use chinthe_report::status::{copy_command, diff_command};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::random;
 
 /// How long the other nodes may take to answer the check step or the apply step of a reload.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often invalid files are read again.
+const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Configuration files that have passed this node's checks, and wait for the apply step.
 struct CheckedFiles {
     files: Files,
     config: Config,
     digest: String,
+    secrets: Vec<Secret>,
     read_at: Instant,
 }
 
@@ -54,6 +57,8 @@ pub(crate) struct ClusterReload<'a> {
     /// When the files of the latest reload were read. Files that were read earlier are stale, and
     /// are read again before they are applied.
     latest_read: Cell<Instant>,
+    /// Notified when this node's files fail a check step.
+    refused: Notify,
 }
 
 impl<'a> ClusterReload<'a> {
@@ -61,6 +66,7 @@ impl<'a> ClusterReload<'a> {
         Self {
             reloads,
             latest_read: Cell::new(Instant::now()),
+            refused: Notify::new(),
         }
     }
 
@@ -73,7 +79,7 @@ impl<'a> ClusterReload<'a> {
     /// Reloads all nodes except those in `without`, or none if one refuses its files.
     pub(crate) async fn run(&self, by: String, without: &[String]) -> ReloadResult {
         let id = u64::from_ne_bytes(random());
-        let (own, expected) = self.check_all(id, without).await.inspect_err(|refused| {
+        let (mut own, expected) = self.check_all(id, without).await.inspect_err(|refused| {
             self.publish(gossip_keys::reload_request(None));
             Event::ConfigReloadFailed {
                 error: refused.first_message(),
@@ -82,6 +88,11 @@ impl<'a> ClusterReload<'a> {
             .emit();
         })?;
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
+        self.reloads
+            .inbox
+            .send(Notification::AcceptSecrets(std::mem::take(
+                &mut own.secrets,
+            )));
         // The apply request stays in gossip afterwards, for nodes that receive it late.
         let mut applied = self
             .collect(
@@ -133,8 +144,22 @@ impl<'a> ClusterReload<'a> {
         id: u64,
         without: &[String],
     ) -> Result<(CheckedFiles, BTreeMap<String, String>), ErrorReport> {
-        let own = self.check().await?;
+        let own = self.check().await;
         let mut members = self.view().await?.members;
+        let request = StepRequest {
+            id,
+            step: ReloadStep::Check,
+        };
+        self.publish(gossip_keys::left_out_nodes(without));
+        if own.is_err() {
+            // The other nodes probably have a copy of the file, and have to report it, too.
+            self.collect(
+                request,
+                members.keys().filter(|name| !without.contains(name)),
+            )
+            .await?;
+        }
+        let own = own?;
         let is_known = |name: &&String| {
             members.contains_key(*name) || own.config.cluster.nodes.contains_key(*name)
         };
@@ -143,17 +168,8 @@ impl<'a> ClusterReload<'a> {
             return Err(Failure::new(message, "`chinthe status` lists the nodes").into());
         }
         members.retain(|name, _| !without.contains(name));
-        self.publish(gossip_keys::left_out_nodes(without));
         members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
-        let mut checked = self
-            .collect(
-                StepRequest {
-                    id,
-                    step: ReloadStep::Check,
-                },
-                members.keys(),
-            )
-            .await?;
+        let mut checked = self.collect(request, members.keys()).await?;
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut dead = Vec::new();
         for ((name, outcome), member) in checked.iter_mut().zip(members.values()) {
@@ -169,7 +185,8 @@ impl<'a> ClusterReload<'a> {
                     .get(name)
                     .map_or(name.clone(), ToString::to_string);
                 hints.push(format!(
-                    "to copy this node's file: `{}`",
+                    "`{}` shows the differences; to copy this node's file: `{}`",
+                    diff_command(&host),
                     copy_command(&host)
                 ));
             } else if member.is_dead && outcome.is_err() {
@@ -224,7 +241,24 @@ impl<'a> ClusterReload<'a> {
     }
 
     /// Answers the reload requests of other nodes until the driver ends.
-    pub(crate) async fn answer_requests(&self, mut requests: watch::Receiver<Requests>) {
+    pub(crate) async fn answer_requests(&self, requests: watch::Receiver<Requests>) {
+        tokio::select! {
+                    () = self.answer(requests) => {}
+                    () = self.watch_refused_files() => {}
+        }
+    }
+
+    /// Keeps refused files a problem until they are valid, because the next start would fail.
+    async fn watch_refused_files(&self) {
+        loop {
+            self.refused.notified().await;
+            while !self.reloads.report_validity().await {
+                sleep(VALIDITY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn answer(&self, mut requests: watch::Receiver<Requests>) {
         let mut answered = Requests::new();
         let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
@@ -269,12 +303,18 @@ impl<'a> ClusterReload<'a> {
 
     async fn check(&self) -> Result<CheckedFiles, ErrorReport> {
         let read_at = Instant::now();
-        let files = self.reloads.read().await?;
-        let (config, digest) = self.reloads.try_out(files.clone()).await?;
+        let watch = |_: &ErrorReport| self.refused.notify_one();
+        let files = self.reloads.read().await.inspect_err(watch)?;
+        let (config, digest, secrets) = self
+            .reloads
+            .try_out(files.clone())
+            .await
+            .inspect_err(watch)?;
         Ok(CheckedFiles {
             files,
             config,
             digest,
+            secrets,
             read_at,
         })
     }

@@ -68,6 +68,10 @@ pub(crate) enum Notification {
     /// Keys and their values for gossip: problems, connections, or a step in a reload of the
     /// cluster.
     Publish(Vec<(String, String)>),
+    /// The first error in the files on disk, or `None` if they are valid again.
+    InvalidFiles(Option<String>),
+    /// Other nodes are about to apply these secrets, and to answer with them.
+    AcceptSecrets(Vec<chinthe_config::Secret>),
     /// A reload of the cluster needs the members and their answers.
     ViewCluster(oneshot::Sender<View>),
     /// An operator moves a VIP from keepalived, or back.

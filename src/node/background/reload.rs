@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
 use crate::background::inbox::{InboxSender, Notification};
@@ -16,9 +16,10 @@ use crate::setup::listeners::{self, Listener, Opened};
 use crate::setup::validation::{Before, Running, Valid, validate};
 use crate::setup::voters::RunningVoters;
 use crate::upgrade::{Requester, StartReason, check_node_port_is_free};
-use chinthe_config::{self as config, Config, ErrorReport, Failure};
+use chinthe_config::{self as config, Config, ErrorReport, Failure, Lint, Secret};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
+use chinthe_report::admin::{ReloadResult, Reloaded};
 
 /// A configuration that the running node can apply.
 #[derive(Debug)]
@@ -69,7 +70,7 @@ impl Reloads {
 
     /// Checks the files, and passes the result to the driver, which applies them or reports why
     /// they are refused.
-    pub(crate) async fn apply(&self, files: Result<Files, ErrorReport>, requester: Requester) {
+    pub(crate) async fn apply(&self, files: Result<Files, ErrorReport>, mut requester: Requester) {
         let _turn = self.turn.lock().await;
         let Some(current) = self.current(requester.answer.is_none()).await else {
             return;
@@ -78,12 +79,20 @@ impl Reloads {
             Ok(files) => self.check(files, current, false).await,
             Err(refused) => Err(refused),
         };
+        if let Ok(checked) = &checked {
+            requester.answer = requester
+                .answer
+                .map(|answer| with_warnings(answer, &checked.valid.lints));
+        }
         self.inbox.send(Notification::Reload(checked, requester));
     }
 
-    /// A dry run: makes all checks of a reload, and changes nothing. Returns the configuration and
-    /// its digest.
-    pub(crate) async fn try_out(&self, files: Files) -> Result<(Config, String), ErrorReport> {
+    /// A dry run: makes all checks of a reload, and changes nothing. Returns the configuration, its
+    /// digest and the secrets.
+    pub(crate) async fn try_out(
+        &self,
+        files: Files,
+    ) -> Result<(Config, String, Vec<Secret>), ErrorReport> {
         let _turn = self.turn.lock().await;
         let current = self.current(false).await.ok_or_else(no_answer)?;
         let Checked { valid, method, .. } = *self.check(files, current, true).await?;
@@ -96,7 +105,34 @@ impl Reloads {
                 result.await.map_err(|_| no_answer())??
             }
         };
-        Ok((Arc::unwrap_or_clone(valid.node.config), digest))
+        Ok((
+            Arc::unwrap_or_clone(valid.node.config),
+            digest,
+            valid.secrets,
+        ))
+    }
+
+    /// Reports to the driver whether the next start would refuse the files on disk. Returns true if
+    /// they are known to be valid.
+    pub(crate) async fn report_validity(&self) -> bool {
+        let _turn = self.turn.lock().await;
+        let Some(Ok((node, in_use, _))) = self.current(false).await else {
+            return false;
+        };
+        let files = self.read().await;
+        let check = move || -> Result<Valid, ErrorReport> {
+            let running = Running::new(&node, in_use.iter().map(Listener::port).collect(), None);
+            Ok(validate(
+                &files?,
+                |_| Ok(node.identity),
+                Before::Running(&running),
+            )?)
+        };
+        let error = spawn_blocking(check).await.ok().and_then(Result::err);
+        self.inbox.send(Notification::InvalidFiles(
+            error.as_ref().map(|error| error.first_message().to_owned()),
+        ));
+        error.is_none()
     }
 
     /// After a crash the daemon restarts with the last working files, whose digest is `restored`.
@@ -163,6 +199,28 @@ impl Reloads {
         };
         spawn_blocking(check).await.map_err(|_| no_answer())?
     }
+}
+
+/// A sender whose result goes on to `answer`, with the warnings of the new file.
+fn with_warnings(
+    answer: oneshot::Sender<ReloadResult>,
+    lints: &[Lint],
+) -> oneshot::Sender<ReloadResult> {
+    let describe = |lint: &Lint| Failure {
+        message: format!("line {}: {}", lint.line, lint.message),
+        hint: lint.hint.clone(),
+    };
+    let warnings = lints.iter().map(describe).collect();
+    let (sender, result) = oneshot::channel::<ReloadResult>();
+    tokio::spawn(async move {
+        if let Ok(result) = result.await {
+            let _ = answer.send(result.map(|reloaded| Reloaded {
+                warnings,
+                ..reloaded
+            }));
+        }
+    });
+    sender
 }
 
 pub(crate) fn no_answer() -> ErrorReport {

@@ -475,6 +475,11 @@ impl Driver {
                 }
                 Notification::StartNewDaemon(reason) => upgrade::start_attempt(self, reason),
                 Notification::Reload(checked, requester) => self.reload(checked, requester),
+                Notification::InvalidFiles(error) => self.report.incidents.file_error = error,
+                Notification::AcceptSecrets(secrets) => self
+                    .guard
+                    .keyring
+                    .accept(secrets.iter().map(chinthe_config::Secret::as_bytes)),
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
                     // The send fails only if the background thread has ended.
@@ -731,10 +736,12 @@ impl Driver {
             health,
             ..
         } = self;
-        network
+        if network
             .cluster
-            .expected_nodes
-            .update(core, &node.config, clock::now());
+            .update_expected_nodes(core, node, clock::now())
+        {
+            network.mark_values_outdated();
+        }
         report.publish(
             core,
             node,

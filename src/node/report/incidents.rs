@@ -60,6 +60,8 @@ pub(crate) struct Incidents {
     late_at: Option<Time>,
     /// Why the latest reload was refused.
     pub(crate) reload_error: Option<String>,
+    /// Why the files on disk are invalid, after a reload of the cluster has checked them.
+    pub(crate) file_error: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -99,6 +101,7 @@ impl Incidents {
             .chain(
                 self.reload_error
                     .clone()
+                    .or_else(|| self.file_error.clone())
                     .map(|error| Problem::ReloadRefused { error }),
             )
             .collect()

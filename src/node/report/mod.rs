@@ -186,6 +186,7 @@ impl Reporter {
 
     pub(crate) fn report_reload(&mut self, outcome: &ReloadResult, by: &str) {
         self.metrics.reloaded(outcome.is_ok());
+        self.incidents.file_error = None;
         self.incidents.reload_error = outcome
             .as_ref()
             .err()

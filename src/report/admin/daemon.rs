@@ -142,6 +142,9 @@ pub struct Reloaded {
     /// The other nodes whose files have another `admin.listen` or `admin.socket`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_admin_listeners: Vec<String>,
+    /// The warnings about the new file, each with its line and a hint.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<chinthe_config::Failure>,
 }
 
 /// The admin server's request counts: path, status code and number of requests.

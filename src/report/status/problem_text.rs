@@ -609,9 +609,10 @@ impl Problem {
                 )
             }
             Self::ConfigurationDiffers { member, address } => {
+                let diff = diff_command(&address.to_string());
                 let copy = copy_command(&address.to_string());
                 let hint = &format!(
-                    "if `{node}` has the right file, run there: `{copy}`, and then `chinthe reload --cluster`"
+                    "on `{node}`, `{diff}` shows the differences; if `{node}` has the right file, run there: `{copy}`, and then `chinthe reload --cluster`"
                 );
                 of_node(
                     member,
@@ -960,6 +961,11 @@ fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
 /// as root.
 pub fn copy_command(host: &str) -> String {
     format!("ssh {host} sudo tee /etc/chinthe/chinthe.toml </etc/chinthe/chinthe.toml")
+}
+
+/// The command that compares this host's configuration file with that of `host`.
+pub fn diff_command(host: &str) -> String {
+    format!("ssh {host} sudo cat /etc/chinthe/chinthe.toml | diff /etc/chinthe/chinthe.toml -")
 }
 
 /// The reason in words why a node counts as cut off from the clients. `is_alone` is true if it

@@ -66,6 +66,16 @@ impl Keyring {
         is_other
     }
 
+    /// Also accepts these secrets, until the next call of [`replace`](Self::replace).
+    pub fn accept<'s>(&self, secrets: impl IntoIterator<Item = &'s [u8]>) {
+        let mut current = self.secrets.write().unwrap_or_else(PoisonError::into_inner);
+        let new = secrets
+            .into_iter()
+            .map(Secret::new)
+            .filter(|secret| !current.contains(secret));
+        *current = current.iter().copied().chain(new).collect();
+    }
+
     /// The ids of the accepted secrets. The first one is that of the secret that seals.
     pub fn ids(&self) -> Vec<u32> {
         self.secrets().iter().map(|secret| secret.id).collect()

@@ -25,6 +25,7 @@ fn reloaded() -> Reloaded {
         config: "5f2c00ab12345678".into(),
         changed: vec!["myweb/web1: weight".into()],
         others: [("ha2".into(), "5f2c00ab12345678".into())].into(),
+        warnings: Vec::new(),
         other_admin_listeners: vec!["ha2".into()],
     }
 }
