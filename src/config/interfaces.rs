@@ -103,12 +103,13 @@ fn missing(vip: &Vip, node: &str, host: &[Interface]) -> Failure {
             "add the node to the VIP's `interface`, or choose another name with `--node`",
         );
     }
-    let (count, choices) = match Vec::from_iter(in_subnet_of(vip, host)) {
+    let (count, advice, choices) = match Vec::from_iter(in_subnet_of(vip, host)) {
         fitting if fitting.is_empty() => (
             "no interface has",
+            "check the VIP's `address` for a typing error; if it is right, ",
             host.iter().map(|interface| &*interface.name).collect(),
         ),
-        several => ("several interfaces have", several),
+        several => ("several interfaces have", "", several),
     };
     Failure::new(
         format!(
@@ -116,7 +117,7 @@ fn missing(vip: &Vip, node: &str, host: &[Interface]) -> Failure {
             vip.addresses[0].ip
         ),
         format!(
-            "set the VIP's `interface` to one of: {}",
+            "{advice}set the VIP's `interface` to one of: {}",
             choices.join(", ")
         ),
     )

@@ -5,6 +5,12 @@ use chinthe_core::Verdict;
 use chinthe_report::status::{ProblemKind, ProblemText};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
+    if case.daemon_hangs {
+        return vec![Finding::error(
+            "the daemon on this host doesn't answer",
+            "see its log; `systemctl restart chinthe` ends a hang",
+        )];
+    }
     let Some(status) = &case.status else {
         return vec![Finding::ok("chinthe doesn't run on this host yet")];
     };
@@ -37,8 +43,9 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             ..problem.clone()
         });
         // An error would send the operator to the wrong host.
-        let is_elsewhere =
-            problem.kind == ProblemKind::ForwardingBlocked && !problem.nodes.contains(&status.node);
+        let is_about_firewall = problem.kind == ProblemKind::ForwardingBlocked
+            || problem.kind == ProblemKind::PathFails && problem.nodes.contains(&problem.subject);
+        let is_elsewhere = is_about_firewall && !problem.nodes.contains(&status.node);
         if is_elsewhere || problem.kind == ProblemKind::NoSpare {
             finding.level = Level::Warning;
         }

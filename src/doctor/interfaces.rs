@@ -118,7 +118,7 @@ fn check_subnet(vip: &Vip, address: &VipAddress, interface: &Interface) -> Findi
         (None, None) => Finding::warning(
             format!("`{vip}`: {ip} is in no network of `{name}`, so clients there get no answer"),
             format!(
-                "write the address with its prefix length, such as {ip}/24, or choose the right interface"
+                "check the address for a typing error; otherwise write it with its prefix length, such as {ip}/24, or choose the right interface"
             ),
         ),
     }

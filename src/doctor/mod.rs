@@ -164,6 +164,8 @@ struct Case {
     is_witness: bool,
     /// Of the daemon on this host, if it runs.
     status: Option<Status>,
+    /// A daemon has the admin socket, and doesn't answer.
+    daemon_hangs: bool,
     interfaces: Vec<Interface>,
     peers: Vec<Peer>,
 }
@@ -190,12 +192,14 @@ impl Case {
                 .map_or_else(|| config.cluster.secret_file.clone(), PathBuf::from),
             None => config::secret_path(&config),
         };
+        let (status, daemon_hangs) = running_daemon(&config, &identity);
         let mut case = Self {
             file: file.to_owned(),
             secret_file,
             unit,
             is_witness: config.cluster.witness.contains(&identity.name),
-            status: running_daemon(&config, &identity),
+            status,
+            daemon_hangs,
             interfaces: config::interfaces::list(),
             peers: Vec::new(),
             config,
@@ -317,17 +321,21 @@ fn in_parallel<T: Send, R: Send>(
 }
 
 /// The status of the daemon that runs this node on this host.
-fn running_daemon(config: &Config, identity: &Identity) -> Option<Status> {
+fn running_daemon(config: &Config, identity: &Identity) -> (Option<Status>, bool) {
     let socket = config.admin.socket.clone().map(ServerAddress::Socket);
     let tcp = config
         .admin
         .listen
         .map(|address| ServerAddress::Tcp(address.ip().to_string(), address.port()));
-    let statuses = [socket, tcp]
+    let mut statuses = [socket, tcp]
         .into_iter()
         .flatten()
-        .filter_map(|target| fetch_status(&target).ok());
-    statuses
+        .filter_map(|target| fetch_status(&target).ok())
+        .peekable();
+    let accepts = |path| std::os::unix::net::UnixStream::connect(path).is_ok();
+    let hangs = statuses.peek().is_none() && config.admin.socket.as_ref().is_some_and(accepts);
+    let own = statuses
         .map(|(_, status)| status)
-        .find(|status| status.node == identity.name)
+        .find(|status| status.node == identity.name);
+    (own, hangs)
 }

@@ -205,6 +205,9 @@ impl Peer {
             (true, true) => Finding::ok(format!(
                 "{node}: runs, has the same secret, and datagrams pass in both directions"
             )),
+            (true, false) if case.daemon_hangs => {
+                Finding::ok(format!("{node}: runs, and has the same secret"))
+            }
             (true, false) => Finding::error(
                 format!(
                     "{node}: runs and receives datagrams from here, but none of its own arrive at {own}:{PORT}/udp"
@@ -217,26 +220,35 @@ impl Peer {
                 ),
                 open_firewall,
             ),
-            (false, false) if self.is_closed => Finding::warning(
-                format!("{node}: chinthe doesn't run there"),
-                "start it, and run `chinthe doctor` again",
-            ),
+            (false, false)
+                if self.is_closed
+                    || case
+                        .status
+                        .as_ref()
+                        .is_some_and(|status| status.stopped_nodes.contains(name)) =>
+            {
+                Finding::warning(
+                    format!("{node}: chinthe doesn't run there"),
+                    "start it, and run `chinthe doctor` again",
+                )
+            }
             (false, false) if self.is_switched_on() => Finding::error(
                 format!("{node}: the machine runs, but nothing answers at {address}/udp"),
-                format!(
-                    "a firewall drops the datagrams, or the node has another secret; {open_firewall}"
-                ),
+                "chinthe may be stopped or hang there, or have another secret, or a firewall drops the datagrams: `sudo chinthe doctor` on that node shows which, and prints the commands",
             ),
             (false, false) => Finding::warning(
                 format!("{node}: no answer from the machine"),
-                "it may be off, or not reachable from here",
+                "it may be off, or not reachable from here; if it runs, see `sudo chinthe doctor` there",
             ),
         }
     }
 
-    /// Whether the machine has answered an ARP request of this host.
+    /// Whether the machine has answered this host just now, by ARP, ND or TCP. The kernel keeps the
+    /// MAC address of a machine that has been switched off.
     fn is_switched_on(&self) -> bool {
-        super::vips::neighbour(self.address.ip()).is_some()
+        let ip = self.address.ip();
+        let entry = chinthe_privileged::probes::neighbour(ip);
+        entry.is_some_and(|(_, age)| age < TIMEOUT * 2 || super::vips::send_and_connect(ip))
     }
 }
 

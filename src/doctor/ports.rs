@@ -93,7 +93,7 @@ fn judge(case: &Case, what: &str, address: SocketAddr, bound: io::Result<()>) ->
         return Finding::ok(format!("port {what}: free"));
     };
     match error.kind() {
-        ErrorKind::AddrInUse if case.status.is_some() => {
+        ErrorKind::AddrInUse if case.status.is_some() || case.daemon_hangs => {
             Finding::ok(format!("port {what}: used by the running daemon"))
         }
         ErrorKind::AddrInUse => Finding::error(

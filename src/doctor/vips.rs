@@ -1,6 +1,6 @@
 //! Whether each VIP is free, or held by the right machine.
 //!
-//! Without privileges, the kernel's own ARP shows whether a machine has an IPv4 address: this host
+//! Without privileges, the kernel's own ARP or ND shows whether a machine has an address: this host
 //! sends a datagram to it, and looks for the answer in the kernel's table.
 
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -65,15 +65,7 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
             return Finding::ok(text);
         }
         (Some((interface, prefix)), _) => {
-            return Finding::error(
-                format!(
-                    "`{name}`: {ip}/{prefix} is on `{interface}` of this host, but chinthe doesn't hold it here"
-                ),
-                format!(
-                    "another program has added it: remove it from the network configuration or keepalived, then \
-                     `ip addr del {ip}/{prefix} dev {interface}`"
-                ),
-            );
+            return judge_unheld(case, vip, &format!("{ip}/{prefix}"), interface);
         }
         // No MAC address shows which machine answers behind a router.
         (None, Some(holder)) if vip.announce == Announce::Route => {
@@ -93,6 +85,14 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
         // shows conflicts.
         (_, None, Some(holder)) if case.peers.iter().all(|peer| peer.advertisement.is_none()) => {
             Finding::ok(format!("`{name}`: {ip} is held by node `{holder}`"))
+        }
+        (_, None, None) if vip.vrrp.is_some() && (answers || mac.is_some()) => Finding::note(
+            format!("`{name}`: {ip} is in use, probably by keepalived"),
+            migration_hint(vip),
+        ),
+        // No node can report the holder to this host.
+        (Some(_), None, None) if case.daemon_hangs => {
+            Finding::ok(format!("`{name}`: {ip} is in use"))
         }
         (Some(mac), None, _) if answers || known_before.is_none() => {
             let at_peer = case
@@ -119,6 +119,49 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
         }
         _ => Finding::ok(format!("`{name}`: {ip} is free")),
     }
+}
+
+/// The finding for an address of a VIP that this host has, although the node doesn't hold the VIP.
+fn judge_unheld(case: &Case, vip: &Vip, address: &str, interface: &str) -> Finding {
+    let name = &vip.name;
+    let message = format!(
+        "`{name}`: {address} is on `{interface}` of this host, but chinthe doesn't hold it here"
+    );
+    if case.daemon_hangs || interface == "lo" && case.status.is_some() {
+        Finding::note(
+            message,
+            "the daemon keeps it for open connections; see `chinthe status`",
+        )
+    } else if vip.vrrp.is_some() {
+        Finding::note(message, migration_hint(vip))
+    } else if interface == "lo" {
+        Finding::warning(
+            message,
+            "leave it there while an LVS director sends clients here: see `config/recipes/lvs`",
+        )
+    } else if holder(case, vip).is_some() {
+        Finding::error(
+            message,
+            format!(
+                "another program has added it: remove it from the network configuration or keepalived, then `ip addr del {address} dev {interface}`"
+            ),
+        )
+    } else {
+        Finding::error(
+            message,
+            format!(
+                "clients may use it. If keepalived has added it, set `vrrp` and move it with `chinthe adopt {name}`; otherwise take it out of the network configuration, and chinthe takes it over at its start"
+            ),
+        )
+    }
+}
+
+/// What to do about keepalived while a VIP has `vrrp`.
+pub(super) fn migration_hint(vip: &Vip) -> String {
+    format!(
+        "leave keepalived running on the MASTER until `chinthe adopt {}` on another node has moved the VIP",
+        vip.name
+    )
 }
 
 /// Whether this host keeps an address for open connections, after another node has taken the VIP.
@@ -170,7 +213,7 @@ fn advertised<'a>(
 }
 
 /// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
-fn send_and_connect(ip: IpAddr) -> bool {
+pub(super) fn send_and_connect(ip: IpAddr) -> bool {
     let address = SocketAddr::new(ip, DISCARD);
 
     if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {
@@ -182,45 +225,7 @@ fn send_and_connect(ip: IpAddr) -> bool {
     }
 }
 
-/// The MAC address that the kernel has learned for an IPv4 address.
-pub(super) fn neighbour(ip: IpAddr) -> Option<Mac> {
-    let table = std::fs::read_to_string("/proc/thread-self/net/arp").ok()?;
-    find_neighbour(&table, ip)
-}
-
-fn find_neighbour(table: &str, ip: IpAddr) -> Option<Mac> {
-    let line = table
-        .lines()
-        .skip(1)
-        .find(|line| line.split_whitespace().next() == Some(&ip.to_string()))?;
-    let mut mac = Mac::default();
-    for (byte, digits) in mac
-        .0
-        .iter_mut()
-        .zip(line.split_whitespace().nth(3)?.split(':'))
-    {
-        *byte = u8::from_str_radix(digits, 16).ok()?;
-    }
-    Some(mac).filter(|mac| *mac != Mac::default())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_complete_entry_of_the_arp_table_has_a_mac_address() {
-        let table = "\
-IP address       HW type     Flags       HW address            Mask     Device
-192.168.56.22    0x1         0x2         02:00:c0:a8:38:16     *        eth1
-192.168.56.69    0x1         0x0         00:00:00:00:00:00     *        eth1
-";
-        let find = |ip: [u8; 4]| find_neighbour(table, ip.into());
-        assert_eq!(
-            find([192, 168, 56, 22]),
-            Some(Mac([2, 0, 0xc0, 0xa8, 0x38, 0x16]))
-        );
-        assert_eq!(find([192, 168, 56, 69]), None);
-        assert_eq!(find([192, 168, 56, 2]), None);
-    }
+/// The MAC address that the kernel has learned for an address.
+fn neighbour(ip: IpAddr) -> Option<Mac> {
+    chinthe_privileged::probes::neighbour(ip).map(|(mac, _)| mac)
 }

@@ -18,10 +18,12 @@ const TIMEOUT: Duration = Duration::from_millis(2200);
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut findings = Vec::new();
     if is_running("keepalived") {
-        findings.push(Finding::warning(
-            "keepalived runs on this host",
-            "stop and disable it if it has the same addresses: `systemctl disable --now keepalived`",
-        ));
+        let migrating = case.config.vips.iter().find(|vip| vip.vrrp.is_some());
+        let message = "keepalived runs on this host";
+        findings.push(match migrating {
+Some(vip) => Finding::note(message, super::vips::migration_hint(vip)),
+None => Finding::warning(message, "if it has the same addresses, move them with `vrrp` and `chinthe adopt`, and disable it afterwards"),
+});
     }
     if case.config.vips.is_empty() {
         return findings;
@@ -68,7 +70,7 @@ fn judge(case: &Case, routers: &BTreeMap<IpAddr, Advertisement>) -> Vec<Finding>
                 format!(
                     "`{name}`: a VRRP router at {from} also has {ip} (virtual router id {router})"
                 ),
-                "two programs would hold the address: stop keepalived there before chinthe starts",
+                "two programs would hold the address: set `vrrp` and move it with `chinthe adopt`, or stop keepalived there before chinthe starts",
             ));
         }
     }

@@ -10,7 +10,7 @@ use crate::guard::firewall::ring;
 pub use crate::netlink::forward_rules::published_ports;
 use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;
-use crate::netlink::{Attributes, open_socket, request};
+use crate::netlink::{Attributes, NLM_F_DUMP, attributes, message, octets, open_socket, request};
 
 /// Whether the kernel has the hook that the fence needs.
 pub fn has_egress_hook() -> io::Result<bool> {
@@ -52,4 +52,30 @@ fn try_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
     request(&open_socket(Some(NETFILTER), 0)?, &batch.encode())?
         .accepted()
         .map(drop)
+}
+
+/// The MAC address that the kernel has for an IPv4 or IPv6 neighbour, and how long ago that machine
+/// last answered (`rtnetlink(7)`). A failed entry has none. This needs no privileges.
+pub fn neighbour(ip: std::net::IpAddr) -> Option<(chinthe_core::Mac, std::time::Duration)> {
+    /// The length of `struct ndmsg`.
+    const HEADER: usize = 12;
+    const CLOCK_TICK: std::time::Duration = std::time::Duration::from_millis(10);
+    let dump = message(
+        libc::RTM_GETNEIGH,
+        NLM_F_DUMP,
+        0,
+        [0; 4],
+        &Attributes::after(&[0; HEADER - 4]),
+    );
+    let entries = request(&open_socket(None, 0).ok()?, &dump)
+        .ok()?
+        .accepted()
+        .ok()?;
+    entries.iter().find_map(|entry| {
+        let field = |kind| attributes(entry.get(HEADER..)?, kind).next();
+        field(libc::NDA_DST).filter(|address| *address == octets(ip))?;
+        let mac = chinthe_core::Mac(field(libc::NDA_LLADDR)?.try_into().ok()?);
+        let ticks = u32::from_ne_bytes(*field(libc::NDA_CACHEINFO)?.first_chunk()?);
+        Some((mac, CLOCK_TICK * ticks))
+    })
 }

@@ -124,7 +124,7 @@ impl Problem {
                 let reasons =
                     reasons.text("; ", "; ", |(node, reason)| format!("`{node}`: {reason}"));
                 let hint = if *is_address_answered {
-                    "find the machine that answers for the address, and stop it or remove the address there; it may be a holder \
+                    "in a migration from keepalived, run `chinthe adopt`. Otherwise find the machine that answers for the address, and stop it or remove the address there; it may be a holder \
                      whose messages do not arrive, or a copy of its virtual machine"
                 } else {
                     "remove the cause on one of the nodes; the other problems may show it"
@@ -137,7 +137,7 @@ impl Problem {
                 of_cluster(vip, format!("several nodes hold `{vip}`{holders}"), hint)
             }
             Self::VipUsedElsewhere { vip, mac } => {
-                let hint = "find this MAC address on the switch, and remove the VIP there; it may be an old host with keepalived, \
+                let hint = "in a migration from keepalived, run `chinthe adopt`. Otherwise find this MAC address on the switch, and remove the VIP there; it may be an old host with keepalived, \
                             or a node whose messages do not arrive";
                 of_cluster(
                     vip,
