@@ -140,7 +140,7 @@ impl Cluster {
             Fault::DaemonStops => self.lab.node(name)?.terminate()?,
             Fault::DaemonHangs => self.lab.node(name)?.stop_daemon()?,
             Fault::Drained => {
-                self.drain(name)?;
+                self.drain(name, &["--force"])?;
             }
             Fault::PoweredOff => self.power_off(name)?,
             Fault::InvalidReload | Fault::InvalidClusterReload => {
@@ -204,9 +204,17 @@ impl Cluster {
     }
 
     /// Runs `drain --node` on that node. Returns whether the command has succeeded.
-    pub(super) fn drain(&mut self, name: &'static str) -> Result<bool, Box<dyn Error>> {
+    pub(super) fn drain(
+        &mut self,
+        name: &'static str,
+        options: &[&str],
+    ) -> Result<bool, Box<dyn Error>> {
         let node = self.lab.node(name)?;
-        let output = node.command().args(["drain", "--node", name]).output()?;
+        let output = node
+            .command()
+            .args(["drain", "--node", name])
+            .args(options)
+            .output()?;
         let text = [output.stdout, output.stderr].concat();
         println!(
             "drain --node {name}: {}\n{}",

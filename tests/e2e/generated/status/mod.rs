@@ -19,7 +19,6 @@
 mod blame;
 mod cluster;
 mod files;
-mod known_failures;
 mod next_step;
 mod observation;
 mod pauses;
@@ -40,7 +39,7 @@ use self::observation::{Observation, Problem, Status};
 use self::plan::{FIRST_HOLDER, Plan};
 use self::violation::{Violation, Violations};
 use self::wire::Wire;
-use super::seeds::{self, Generator};
+use super::seeds::Generator;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
 use crate::support::scene::{WAIT_TIMEOUT, holder};
@@ -113,12 +112,9 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
     } else {
         SETTLE_TIME
     });
-    let is_tolerated = |violation: &Violation| {
-        !seeds::is_strict() && known_failures::cause(&plan, *violation).is_some()
-    };
     let (mut observed, mut found) = observe(&cluster, &wire, &baseline)?;
     for _ in 1..OBSERVATIONS {
-        if found.keys().all(is_tolerated) {
+        if found.is_empty() {
             break;
         }
         let (later, found_again) = observe(&cluster, &wire, &baseline)?;
@@ -136,14 +132,12 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
     }
     wire.log("the end");
     for (violation, example) in &found {
-        let cause = known_failures::cause(&plan, *violation);
-        let label = cause.map_or("NEW".into(), |cause| format!("known: {cause}"));
         println!(
-            "property {}, {violation:?} ({label}): {example}",
+            "property {}, {violation:?} : {example}",
             violation.property()
         );
     }
-    if found.keys().all(is_tolerated) {
+    if found.is_empty() {
         Ok(())
     } else {
         Err(format!("seed {seed} violates the properties above").into())

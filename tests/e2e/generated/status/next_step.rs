@@ -61,7 +61,7 @@ fn check_drain(
     served: &[SocketAddr],
     found: &mut Violations,
 ) -> Outcome {
-    if !cluster.drain(node)? {
+    if !cluster.drain(node, &[])? {
         return Ok(());
     }
     wire.log(&format!("{node} is drained, and is switched off"));
