@@ -22,7 +22,7 @@ const AFTER_REPLY: Duration = Duration::from_millis(10);
 
 /// A row of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Row {
+pub(crate) enum Row {
     Stop,
     Crash,
     PowerOff,
@@ -47,7 +47,7 @@ impl Row {
     ];
 
     /// The longest time until another node answers.
-    fn limit(self, common: &Common) -> Duration {
+    pub(crate) fn limit(self, common: &Common) -> Duration {
         let timing = common.timing();
         let probes = timing.probe_interval() * 10;
         let has_probes = common.probe_method == ProbeMethod::Arp;

@@ -40,6 +40,7 @@ mod invariants_tests;
 mod kernel;
 mod machine;
 mod network;
+mod next_steps;
 mod overload;
 mod paths;
 mod random;

@@ -173,7 +173,7 @@ pub(crate) fn on_all_processors<T: Sync, R: Send>(
 }
 
 /// A decimal or hexadecimal number from an environment variable.
-fn from_environment(name: &str) -> Option<u64> {
+pub(crate) fn from_environment(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     let number = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),
