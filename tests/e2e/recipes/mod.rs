@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -158,6 +159,42 @@ fn serve(
         command,
         &lab.logs().join(format!("{}-{name}.log", node.name())),
     )
+}
+
+/// Starts keepalived with this configuration.
+fn start_keepalived(
+    lab: &Lab,
+    machine: &Machine,
+    configuration: &str,
+) -> Result<Child, Box<dyn Error>> {
+    fs::write(
+        machine.run_directory().join("keepalived.conf"),
+        configuration,
+    )?;
+    let mut keepalived = machine.command("keepalived");
+    keepalived.args(["--dont-fork", "--log-console"]);
+    for (option, file) in [
+        ("-f", "keepalived.conf"),
+        ("-p", "main.pid"),
+        ("-r", "vrrp.pid"),
+        ("-c", "checkers.pid"),
+    ] {
+        keepalived
+            .arg(option)
+            .arg(machine.run_directory().join(file));
+    }
+    run(
+        &mut keepalived,
+        &lab.logs()
+            .join(format!("{}-keepalived.log", machine.name())),
+    )
+}
+
+/// Stops keepalived, which removes its addresses.
+fn stop_keepalived(mut keepalived: Child) -> Outcome {
+    kill_process(Pid::from_child(&keepalived), Signal::TERM)?;
+    keepalived.wait()?;
+    Ok(())
 }
 
 /// Starts a node's member of the etcd cluster.
