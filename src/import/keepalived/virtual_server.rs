@@ -106,6 +106,10 @@ pub(super) fn read(block: &Line, report: &mut Report) -> Option<Service> {
                     );
                 }
             }
+            "lb_kind" | "lvs_method" if argument == "DR" => {
+                let reason = "this service is a proxy; to keep direct routing, run chinthe on the real servers: see `config/recipes/lvs`";
+                service.remark(line, Note, &quoted, reason, report);
+            }
             "protocol" if argument == "TCP" => {}
             "protocol" if argument == "UDP" => {
                 service.name = valid_name(&format!("{}-udp", service.name));

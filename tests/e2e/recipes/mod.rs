@@ -9,6 +9,7 @@ mod dns;
 mod galera;
 mod http;
 mod kubernetes;
+mod lvs;
 mod patroni;
 
 use std::error::Error;
@@ -35,6 +36,10 @@ pub(crate) const TESTS: &[Test] = &[
         .long()
         .within(LIMIT),
     test_fn!(http::with_an_unchanged_nginx_answers_through_each_fault)
+        .rewrites_packets()
+        .long()
+        .within(LIMIT),
+    test_fn!(lvs::keeps_connections_through_the_switch_and_new_clients_on_the_way_back)
         .rewrites_packets()
         .long()
         .within(LIMIT),
