@@ -55,7 +55,6 @@ tests:
       - { series: 'chinthe_member_up{cluster="c",node="a",member="b"}', values: 1x15 }
       - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
       - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 0x15 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
       - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x15 }
       - { series: 'chinthe_vip_holder_info{cluster="c",node="a",vip="v",holder="b"}', values: 1x15 }
     promql_expr_test:
@@ -79,7 +78,6 @@ tests:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_member_stopped{cluster="c",node="a",member="b"}', values: 1x15 }
       - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
@@ -90,7 +88,7 @@ tests:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_member_stopped{cluster="c",node="a",member="b"}', values: 1x15 }
       - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
+      - { series: 'chinthe_vip_spare_missing{cluster="c",node="a",vip="v"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -105,7 +103,6 @@ tests:
       - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 1x15 }
       - { series: 'chinthe_member_up{cluster="c",node="a",member="d"}', values: 0x15 }
       - { series: 'chinthe_member_drained{cluster="c",node="a",member="d"}', values: 1x15 }
-      - { series: 'chinthe_vip_eligible{cluster="c",node="a",vip="v"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -202,13 +199,15 @@ tests:
     interval: 1m
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
-      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="connection_limit",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="port_full",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_outage{cluster="c",node="a",service="s",cause="full"}', values: 1x15 }
       - { series: 'chinthe_node_problems{cluster="c",node="b",kind="connection_table_full",subject="b"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheConnectionLimit",node="a",service="s"}', value: 1 }
+          - { labels: '{alertname="ChintheProblem",node="a",kind="port_full",subject="s"}', value: 1 }
           - { labels: '{alertname="ChintheConnectionLimit",node="b"}', value: 1 }
   - name: a problem has no alert of its own
     interval: 1m
@@ -296,12 +295,12 @@ tests:
       - { series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}', values: 0x15 }
       - { series: 'chinthe_vip_path_up{cluster="c",node="b",vip="v",service="s"}', values: 1x15 }
       - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
-      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="path_fails",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="path_fails",subject="s",unreachable="b"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChinthePathFails",node="a",service="s"}', value: 1 }
+          - { labels: '{alertname="ChinthePathFails",node="b",service="s"}', value: 1 }
   - name: a tracked check flaps
     interval: 1m
     input_series:

@@ -235,7 +235,7 @@ groups:
             label_replace(
               label_replace(chinthe_node_problems{kind="path_fails"}, "service", "$1", "subject", "(.+)"),
               "node", "$1", "unreachable", "(.*)"
-            ) and on (cluster, service) (chinthe_service_up or chinthe_vip_local_port_up)
+            ) and on (cluster, service) (chinthe_service_up or chinthe_outage)
           )
             or group by (cluster, node, vip) (
               label_replace(chinthe_node_problems{kind=~"path_fails|path_avoided"}, "vip", "$1", "subject", "(.+)")

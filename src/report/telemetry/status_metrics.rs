@@ -1,7 +1,7 @@
 //! The metrics that show values of the status. To add one, add a call of [`Families::add`], or a
 //! row to a call of [`Families::add_all`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use strum::VariantArray;
@@ -179,19 +179,30 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
 }
 
 fn add_outages(families: &mut Families<'_>, status: &Status) {
-    let mut add = |vip: &str, service: &str, outage: Outage| {
-        let labels = [("vip", vip), ("service", service), ("cause", outage.into())];
-        families.add("chinthe_outage", &labels, 1,
-"An outage in the first line of the status; always 1. A local program has its VIP, and its port or check as `service`.");
+    let mut add = |vip: &str, service: &str, outage: Option<Outage>| {
+        let labels = [
+            ("vip", vip),
+            ("service", service),
+            ("cause", outage.map_or("none", Into::into)),
+        ];
+        families.add("chinthe_outage", &labels, outage.is_some(),
+            "Whether the status has an outage of a service, or of a VIP's local port or tracked check. The cause is `none` while it has none.");
     };
-    for service in &status.services {
-        if let Some(outage) = service.outage {
-            add("", &service.name, outage);
-        }
+    for service in status.services.iter().filter(|service| service.enabled) {
+        add("", &service.name, service.outage);
     }
     for vip in &status.vips {
-        for (name, outage) in &vip.outages {
-            add(&vip.name, name, *outage);
+        let vacancy = vip.holder.is_none().then_some(Outage::NoHolder);
+        let ports = vip.local_ports.iter().copied().map(local_port_name);
+        for name in ports
+            .chain(vip.outages.keys().cloned())
+            .collect::<BTreeSet<_>>()
+        {
+            add(
+                &vip.name,
+                &name,
+                vip.outages.get(&name).copied().or(vacancy),
+            );
         }
     }
 }
@@ -255,19 +266,6 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
     if let Some(holder) = &vip.holder {
         families.add("chinthe_vip_holder_info", &[name, ("holder", holder)], 1,
             "The VIP's holder, as far as this node knows; always 1, and no series while there is no holder.");
-    }
-    let fails_check = vip
-        .outages
-        .values()
-        .any(|outage| *outage == Outage::CheckFails);
-    for port in vip.local_ports.iter().copied().map(local_port_name) {
-        let is_up = vip.holder.is_some() && !fails_check && !vip.outages.contains_key(&port);
-        families.add(
-            "chinthe_vip_local_port_up",
-            &[name, ("service", &port)],
-            is_up,
-            "Whether a port of the VIP's `local_ports` has no known outage.",
-        );
     }
     for (service, works) in &vip.own_path_checks {
         families.add("chinthe_vip_path_up", &[name, ("service", service)], *works,
