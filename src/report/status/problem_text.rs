@@ -1073,11 +1073,11 @@ mod tests {
         };
         assert_eq!(
             message(None),
-            "`myweb` has as many connections on `ha1` as it may have"
+            "`myweb` is full: it has as many connections on `ha1` as it may have"
         );
         assert_eq!(
             message(Some("192.0.2.7".into())),
-            "`myweb` has as many connections on `ha1` as it may have, most of them from 192.0.2.7"
+            "`myweb` is full: it has as many connections on `ha1` as it may have, most of them from 192.0.2.7"
         );
     }
 

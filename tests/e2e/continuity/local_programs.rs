@@ -14,6 +14,7 @@ use socket2::{Domain, Socket, Type};
 use crate::support::firewall::drop_packets;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
+use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
 use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, has_vip, holder};
@@ -33,6 +34,7 @@ pub(super) const TESTS: &[Test] = &[
         .rewrites_packets(),
     test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
         .rewrites_packets(),
+    test_fn!(the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restart),
     test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
 ];
 
@@ -394,7 +396,10 @@ fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: S
     let ha2 = cluster.lab.node("ha2")?;
     let open = cluster.connect("client", 1)?;
     let output = ha2.command().args(["drain", "--node", "ha1"]).succeed()?;
-    assert!(output.ends_with("open connections on ha1: 2\n"), "{output}");
+    assert!(
+        output.contains("open connections on ha1: 2\nnote: no spare node"),
+        "{output}"
+    );
     assert_eq!(ha1.status()?["vips"][0]["draining_connections"], 2);
     let mut command = ha2.command();
     command.args(["drain", "--node", "ha1", "--wait"]);
@@ -477,10 +482,48 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
     await_status(3, &format!("([{TARGET_IPV6}]:{ON_VIP}) on `ha2`"))?;
     assert_continue(&cluster.connect("client", 1)?);
 
-    // Such firewalls may admit only the clients, so that is only a note.
     drop_packets(ha1.machine(), "input", &closed)?;
     cluster.await_shares(&["ha1", "ha2"])?;
-    Ok(await_status(0, "`local_ports`")?)
+    await_status(3, "check it: `5001/tcp` of `vi_1`.")?;
+
+    // Clients outweigh the checks, even if only one node gets some, and their connections are short.
+    let client = cluster.lab.machine("client")?;
+    ha1.machine()
+        .command("nft")
+        .arg(format!(
+            "insert rule inet fault drops ip6 saddr {} accept",
+            client.ipv6()
+        ))
+        .succeed()?;
+    let connect =
+        || TcpStream::connect_timeout(&(TARGET_IPV6, ON_VIP).into(), Duration::from_millis(200));
+    cluster
+        .lab
+        .wait_for("a note in place of the outage", WAIT_TIMEOUT, || {
+            if client.namespace().within(connect).is_ok() {
+                drop(cluster.listeners[0][2].accept());
+            }
+            let status = ha1.command().arg("status").succeed();
+            status.is_ok_and(|status| status.contains("although clients arrive"))
+        })?;
+    cluster.await_shares(&["ha1", "ha2"])
+}
+
+fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restart(
+    sandbox: Sandbox,
+) -> Outcome {
+    let mut cluster = Cluster::start(sandbox, 2, BOTH_PORTS)?;
+    let [_on_all, on_vip, _on_ipv6] = cluster.listeners.remove(0);
+    drop(on_vip);
+    await_problem(&cluster.lab, "ha2", "path_fails", &["`5001/tcp` on `ha1`"])?;
+    cluster.await_holder("ha2")?;
+    let _on_vip = cluster
+        .lab
+        .machine("ha1")?
+        .namespace()
+        .within(|| listen(VIP, ON_VIP))?;
+    cluster.await_holder("ha1")?;
+    await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(

@@ -110,7 +110,13 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
 
     let (status, printed) = say(ha3, &["drain", "--node", "ha2"])?;
     assert!(
-        status == Some(1) && printed.contains("error: no node holds `vi_1`"),
+        status == Some(1) && printed.contains("would not be served without `ha2`"),
+        "{printed}"
+    );
+    assert_eq!(scene::holder(ha3).as_deref(), Some("ha2"));
+    let (status, printed) = say(ha3, &["drain", "--node", "ha2", "--force"])?;
+    assert!(
+        status == Some(0) && printed.contains("note: no node holds `vi_1`"),
         "{printed}"
     );
     Ok(())

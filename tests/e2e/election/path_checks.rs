@@ -17,8 +17,9 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum}
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
+    test_fn!(a_stranger_who_imitates_the_check_of_a_backup_gets_no_connection),
     test_fn!(a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing),
-    test_fn!(a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_off),
+    test_fn!(a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_off),
     test_fn!(a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named),
     test_fn!(a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays),
     test_fn!(a_service_whose_backends_fail_a_check_is_named_before_they_are_down),
@@ -144,7 +145,7 @@ fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: S
     Ok(())
 }
 
-fn a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_off(
+fn a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_off(
     sandbox: Sandbox,
 ) -> Outcome {
     let lab = start(sandbox)?;
@@ -159,9 +160,13 @@ fn a_fault_on_all_nodes_moves_the_vip_once_and_is_reported_until_the_check_is_of
         };
         lab.nodes().iter().map(of).sum()
     };
-    lab.nodes()
-        .iter()
-        .try_for_each(|node| drop_packets(node.machine(), "forward", "tcp dport 80"))?;
+    lab.nodes().iter().try_for_each(|node| {
+        drop_packets(
+            node.machine(),
+            "forward",
+            "ct original ip daddr 192.168.56.69",
+        )
+    })?;
     for node in ["ha1", "ha2"] {
         await_problem(
             &lab,
@@ -353,4 +358,28 @@ fn a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup(
         processes().all(|ids| matches!(ids[..], [id] if !hung.contains(&id)))
     })?;
     await_none(&lab, &["ha1", "ha2"])
+}
+
+fn a_stranger_who_imitates_the_check_of_a_backup_gets_no_connection(sandbox: Sandbox) -> Outcome {
+    use chinthe_wire::path_check::{HOP_LIMIT, PORTS};
+    use socket2::{Domain, Socket, Type};
+    use std::io::{ErrorKind, Read};
+    use std::net::SocketAddr;
+
+    let lab = start(sandbox)?;
+    let backup = SocketAddr::from((lab.machine("ha2")?.address(), 81));
+    let mut socket = lab
+        .machine("client")?
+        .namespace()
+        .within(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
+    socket.set_ttl_v4(HOP_LIMIT.into())?;
+    socket.bind(&SocketAddr::from(([0; 4], *PORTS.start())).into())?;
+    socket.connect_timeout(&backup.into(), WAIT_TIMEOUT)?;
+    socket.send(b"GET / HTTP/1.0\r\n\r\n")?;
+    socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+    assert_eq!(
+        socket.read(&mut [0]).map_err(|error| error.kind()),
+        Err(ErrorKind::WouldBlock)
+    );
+    Ok(())
 }

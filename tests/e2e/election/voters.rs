@@ -11,7 +11,7 @@ use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 use crate::support::cluster::members;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::problems::{await_none, await_problem};
+use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{self, with};
 use crate::support::scene::{
@@ -21,6 +21,7 @@ use crate::support::scene::{
 pub(super) const TESTS: &[Test] = &[
     test_fn!(three_voters_become_five_and_three_again_by_the_guide_without_a_gap),
     test_fn!(unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node),
+    test_fn!(a_reload_and_the_status_say_what_the_next_step_would_cost),
     test_fn!(all_nodes_report_a_node_that_does_not_vote_yet),
 ];
 
@@ -137,12 +138,17 @@ fn await_voters(lab: &Lab, machines: &[&str]) -> Outcome {
 fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = start(sandbox, three_nodes())?;
+    let file = with(
+        &three_nodes(),
+        "address = \"192.168.56.69\"",
+        "addresses = [\"192.168.56.69\", \"fd56::69\"]",
+    );
+    let scene = start(sandbox, file.clone())?;
     let lab = &scene.lab;
     let all = ["ha1", "ha2", "ha3", "ha4", "ha5"];
     fs::create_dir(DIRECTORY)?;
     symlink(CHINTHE, format!("{DIRECTORY}/chinthe"))?;
-    fs::write(format!("{DIRECTORY}/chinthe.toml"), three_nodes())?;
+    fs::write(format!("{DIRECTORY}/chinthe.toml"), file)?;
     fs::write(format!("{DIRECTORY}/secret"), "")?;
     fs::write(format!("{DIRECTORY}/saved"), "")?;
     follow(lab, "Turn the quorum on")?;
@@ -197,13 +203,22 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     fs::write(ha3.config(), &five)?;
     for command in ["reload", "upgrade"] {
         let output = ha3.command().arg(command).exit_with(&[1])?;
-        let steps = "add `ha4` and start it; then add `ha5`";
+        let steps = "start `ha4` and add it; then start `ha5`";
         assert!(output.contains(steps), "{output}");
     }
-    reload::change(ha3, &four)?;
+    fs::write(ha3.config(), &four)?;
+    let output = ha3.command().arg("reload").exit_with(&[1])?;
+    assert!(output.contains("start that node"), "{output}");
+    let ha4 = scene.node("ha4")?;
+    fs::write(ha4.config(), with(&four, "ha2 = 100", "ha4 = 200"))?;
+    ha4.start()?;
+    lab.wait_for("the new voter", WAIT_TIMEOUT, || {
+        ha3.command().arg("reload").succeed().is_ok()
+    })?;
     fs::write(ha3.config(), &five)?;
     let output = ha3.command().arg("reload").exit_with(&[1])?;
-    assert!(output.contains("list: `ha1`, `ha2`, `ha4`"), "{output}");
+    assert!(output.contains("list: `ha1`, `ha2`"), "{output}");
+    ha4.terminate()?;
 
     // Nothing checks a start.
     ha3.terminate()?;
@@ -211,13 +226,15 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     await_problem(lab, "ha1", "voters_differ", &["`ha3`"])?;
     await_problem(lab, "ha3", "voters_differ", &["`ha1`"])?;
 
-    let ha4 = scene.node("ha4")?;
     fs::write(ha4.config(), with(&three, "ha2 = 100", "ha4 = 200"))?;
     ha4.start()?;
     await_problem(lab, "ha1", "node_unlisted", &["`ha4`"])?;
     await_problem(lab, "ha4", "node_unlisted", &["`ha4`"])?;
     let output = ha1.command().args(["explain", "vi_1"]).succeed()?;
-    assert!(output.contains("it is not in its"), "{output}");
+    assert!(
+        output.contains("it is not in `[cluster.nodes]`"),
+        "{output}"
+    );
     assert!(!has_vip(ha4.machine()));
     assert_eq!(reload::term(ha1)?, term);
     reload::answers(&scene, began, 40)?;
@@ -247,4 +264,69 @@ fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
     assert!(started_at.elapsed() > LONG_HANG_TIMEOUT);
     ha3.get("/readyz")?;
     await_none(lab, &["ha1", "ha2"])
+}
+
+fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -> Outcome {
+    let three = with_majority(&three_nodes());
+    let scene = start(sandbox, three.clone())?;
+    let lab = &scene.lab;
+    let [ha1, ha2, ha3, ..] = lab.nodes() else {
+        unreachable!("the lab has five nodes")
+    };
+    let write = |file: &str| {
+        lab.nodes()
+            .iter()
+            .try_for_each(|node| fs::write(node.config(), file))
+    };
+    let reload = |status| {
+        ha2.command()
+            .args(["reload", "--cluster"])
+            .exit_with(&[status])
+    };
+    await_voters(lab, &["ha1", "ha2", "ha3"])?;
+
+    write(&with(&three, "quorum", "qorum"))?;
+    reload(1)?;
+    fs::write(ha2.config(), &three)?;
+    await_problem(lab, "ha2", "reload_refused", &["`ha3`"])?;
+    write(&three)?;
+    await_none(lab, &["ha2"])?;
+
+    for node in lab.nodes() {
+        fs::write(node.secret(), "another secret of more than 32 bytes")?;
+    }
+    reload(0)?;
+    await_voters(lab, &["ha1", "ha2", "ha3"])?;
+    scene.await_home()?;
+
+    let with_witness = with(&three, "quorum", "witness = ['ha1']\nquorum");
+    write(&with_witness)?;
+    reload(0)?;
+    await_voters(lab, &["ha1", "ha2", "ha3"])?;
+    assert!(
+        ha1.log_text()
+            .lines()
+            .any(|line| line.contains("vip.released") && line.contains("ineligible"))
+    );
+
+    // A node that starts later learns of the stop from the others.
+    ha3.terminate()?;
+    await_problem(lab, "ha1", "no_spare", &["`ha1` or `ha2`"])?;
+    ha2.command()
+        .args(["drain", "--node", "ha1"])
+        .exit_with(&[1])?;
+    ha1.terminate()?;
+    ha1.start()?;
+    await_listed(lab, "ha1", "node_stopped", &["`ha3`"])?;
+    await_problem(lab, "ha2", "no_spare", &["`ha1` or `ha2`"])?;
+
+    write(&with(&with_witness, "\nha3 = \"192.168.56.23\"", ""))?;
+    let output = reload(0)?;
+    assert!(
+        output.contains("warning: line") && output.contains("with 2 nodes"),
+        "{output}"
+    );
+    await_voters(lab, &["ha1", "ha2"])?;
+    assert!(!members(ha2).contains_key("ha3"));
+    Ok(())
 }

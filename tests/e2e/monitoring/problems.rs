@@ -80,7 +80,8 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
     let ha1 = scene.node("ha1")?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
     operate(ha1, &["drain", "myweb/web1"])?;
-    assert_eq!(problems(ha1)?, [], "web2 is left");
+    let note = ("drained".into(), "in drain or maint: `myweb/web1`".into());
+    assert_eq!(problems(ha1)?, [note], "web2 is left");
     operate(ha1, &["weight", "myweb/web2", "0"])?;
     let reasons = ["`myweb`", "`web1` is drained", "`web2` has the weight 0"];
     await_problem(&scene.lab, "ha1", "service_without_backend", &reasons)?;
@@ -98,7 +99,13 @@ fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -
     // A node that leaves in an orderly way is not missing.
     lab.node("ha2")?.terminate()?;
     lab.node("ha2")?.wait_exit(WAIT_TIMEOUT)?;
-    await_none(&lab, &["ha1"])
+    await_problem(&lab, "ha1", "no_spare", &["`ha1`"])?;
+    let kinds: Vec<_> = problems(lab.node("ha1")?)?
+        .into_iter()
+        .map(|(kind, _)| kind)
+        .collect();
+    assert_eq!(kinds, ["node_stopped", "no_spare"]);
+    Ok(())
 }
 
 fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcome {

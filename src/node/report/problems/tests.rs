@@ -62,6 +62,7 @@ impl Pair {
             interval: INTERVAL,
             hang_timeout: Duration::from_secs(2),
             guard_runs: true,
+            broadcast_sequence: Some(1),
             usable_services: 1,
             vips: vec![VipAdvertisement {
                 vip,
@@ -378,7 +379,7 @@ fn a_dead_server_behind_a_name_is_a_problem_and_a_new_one_or_a_replica_is_not() 
         ["10.0.0.2:80 of `myweb/web1` is down for `ha1`: it refuses connections"]
     );
     pair.set("web1", OverrideValue::State(AdminState::Drain));
-    assert_eq!(pair.kinds(), [""; 0]);
+    assert_eq!(pair.kinds(), ["drained"]);
     pair.set("web1", OverrideValue::State(AdminState::Ready));
     pair.check_address("10.0.0.1:80", Some(&CheckFailure::Refused));
     assert_eq!(pair.kinds(), ["backend_down"]);
@@ -484,14 +485,22 @@ fn a_missing_majority_is_a_problem() {
 }
 
 #[test]
-fn what_an_operator_has_caused_is_no_problem() {
+fn a_stop_and_a_drain_are_notes_and_only_the_missing_spare_is_a_problem() {
     let mut pair = Pair::new();
     pair.other().leaving = true;
     pair.run_for(1);
+    let Snapshot {
+        cluster,
+        core,
+        node,
+        now,
+        ..
+    } = &mut pair.own;
+    cluster.update_expected_nodes(core, node, *now);
     for admin in [AdminState::Maint, AdminState::Drain] {
         pair.set("web1", OverrideValue::State(admin));
         pair.check(1, Some(&CheckFailure::Refused));
-        assert_eq!(pair.problems(), []);
+        assert_eq!(pair.kinds(), ["no_spare", "node_stopped", "drained"]);
     }
 }
 
@@ -516,12 +525,18 @@ fn a_service_without_a_usable_backend_has_the_reason_for_each() {
     pair.set("web2", OverrideValue::Weight(Some(0)));
     assert_eq!(
         pair.messages(),
-        ["no backend of `myweb` is usable: `web1` is drained, `web2` has the weight 0"]
+        [
+            "no backend of `myweb` is usable: `web1` is drained, `web2` has the weight 0",
+            "in drain or maint: `myweb/web1`"
+        ]
     );
     pair.set("web2", OverrideValue::State(AdminState::Maint));
     assert_eq!(
         pair.messages(),
-        ["no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance"]
+        [
+            "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance",
+            "in drain or maint: `myweb/web1`, `myweb/web2`"
+        ]
     );
     let backends = &FILE[FILE.find("[[service.backend]]").expect("it has some")..];
     assert_eq!(
@@ -673,7 +688,7 @@ fn a_backend_is_not_silent_if_it_never_replies_or_gets_no_clients_any_more() {
     pair.relay("web1", 11, 1, 0);
     pair.set("web1", OverrideValue::State(AdminState::Drain));
     pair.relay("web1", 1, 0, 0);
-    assert_eq!(pair.kinds(), [""; 0]);
+    assert_eq!(pair.kinds(), ["drained"]);
     pair.relay("web2", 11, 1, 0);
     assert_eq!(
         pair.kinds(),
@@ -713,7 +728,7 @@ fn a_udp_service_at_its_limit_is_a_problem_only_if_it_drops_clients() {
         "path_check = false",
         "path_check = false\nprotocol = 'udp'\nmax_connections = 2\ncheck = { type = 'tcp' }",
     )]);
-    for (full_workers, expected) in [(0, &[][..]), (1, &["connection_limit"])] {
+    for (full_workers, expected) in [(0, &["limit_near"]), (1, &["connection_limit"])] {
         let counted = pair
             .counters
             .services
@@ -734,7 +749,8 @@ fn a_backend_that_got_no_client_is_not_blamed() {
     assert_eq!(
         pair.messages(),
         [
-            "no backend of `myweb` is usable: `web1` does not accept connections, `web2` was not tried"
+            "no backend of `myweb` is usable: `web1` does not accept connections, `web2` was not tried",
+            "connections of `ha1` to `myweb/web1` fail, although it passes its health check"
         ]
     );
     assert_eq!(pair.first_line(), "No usable backend: `myweb`.");

@@ -258,6 +258,8 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_member_transitions_total", "counter"),
         ("chinthe_vip_active", "gauge"),
         ("chinthe_vip_eligible", "gauge"),
+        ("chinthe_vip_spare_missing", "gauge"),
+        ("chinthe_outage", "gauge"),
         ("chinthe_vip_term", "gauge"),
         ("chinthe_vip_grants", "gauge"),
         ("chinthe_quorum_nodes", "gauge"),

@@ -154,7 +154,7 @@ pub(super) fn approach_limit(it: &mut Recording<'_>) -> Outcome {
 
 pub(super) fn flood(it: &mut Recording<'_>) -> Outcome {
     open_connections(it, 200)?;
-    await_problem(&it.stage.lab, "ha2", "connection_limit", &[])
+    await_problem(&it.stage.lab, "ha2", "port_full", &[])
 }
 
 pub(super) fn lose_all_power(it: &mut Recording<'_>) -> Outcome {
