@@ -160,6 +160,8 @@ pub enum Outcome {
     },
     /// The check fails, but doesn't count, because the port is [full](ListenerState::Full).
     Full,
+    /// A node's own address has answered, but it has no listener for the VIP. That counts as a failure.
+    NoListener,
     /// Neither the address nor one of the backends behind it has answered. So the backends are at
     /// fault, and the path may work.
     NoBackend,

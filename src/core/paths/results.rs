@@ -53,6 +53,7 @@ impl Entry {
 // node look better than the others.
 (Outcome::Fails(_), Some(ListenerState::Full)) if is_own_address && self.fails() => outcome,
 (Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full)) => Outcome::Full,
+(Outcome::Works, Some(ListenerState::Missing)) if is_own_address => Outcome::NoListener,
 // The refusal has passed the firewall.
 (Outcome::Fails(FailureKind::Refused), Some(ListenerState::OnlyAtVip))
 // The checks through the VIP report the faults of backends.
@@ -62,7 +63,7 @@ _ => outcome,
     }
 
     fn fails(&self) -> bool {
-        matches!(self.outcome, Some(Outcome::Fails(_)))
+        matches!(self.outcome, Some(Outcome::Fails(_) | Outcome::NoListener))
     }
 
     fn counted_outcome(&self) -> Option<Outcome> {
@@ -122,6 +123,16 @@ impl Paths {
         {
             entry.record(outcome);
         }
+    }
+
+    /// Whether other nodes' checks of one of this node's ports fail.
+    pub fn is_failing(&self, port: PortId) -> bool {
+        self.failing_ports.contains(&port)
+            || self
+                .abilities
+                .closed_ports
+                .as_ref()
+                .is_some_and(|closed| closed.contains(&port))
     }
 
     /// Whether the driver has to report the ports at which clients arrive. That is so while
@@ -379,7 +390,7 @@ fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     let is_partial = with(Some(Outcome::Impossible)).any(|ip| working.contains(&ip));
     if outcomes
         .iter()
-        .any(|(_, outcome)| matches!(outcome, Some(Outcome::Fails(_))))
+        .any(|(_, outcome)| matches!(outcome, Some(Outcome::Fails(_) | Outcome::NoListener)))
     {
         Some(Verdict::Down)
     } else if is_partial || with(None).next().is_some() {

@@ -781,7 +781,11 @@ impl Driver {
         {
             self.guard.order(&Order::WatchClients(is_on));
         }
-        if self.services.paths.are_chains_due(&self.core, now) {
+        if self
+            .services
+            .paths
+            .are_chains_due(&self.core, &self.node.config, now)
+        {
             self.guard.order(&Order::ListDroppingChains);
         }
 

@@ -47,6 +47,8 @@ pub(crate) struct Paths {
     search_due: Time,
     chains_due: Time,
     ports: Ports,
+    /// The ports of this node whose checks fail, such as `80/tcp`.
+    failing_ports: Excerpt<String>,
     /// A port of `local_ports` has no listener, which explains a failed check without a firewall.
     lacks_listener: bool,
     /// When the guard was last asked for the clients at `local_ports`; `None` if it doesn't record them.
@@ -137,7 +139,7 @@ impl Paths {
     }
 
     /// Whether the guard has to read the firewall's chains now.
-    pub(crate) fn are_chains_due(&mut self, core: &Core, now: Time) -> bool {
+    pub(crate) fn are_chains_due(&mut self, core: &Core, config: &Config, now: Time) -> bool {
         if now < self.search_due {
             return false;
         }
@@ -157,6 +159,7 @@ impl Paths {
         let is_due = now >= self.chains_due;
         if is_due {
             self.chains_due = now + CHAINS_INTERVAL;
+            self.failing_ports = failing_ports(core, config).into_iter().collect();
         }
         is_due
     }
@@ -171,7 +174,7 @@ impl Paths {
             // Remove duplicate names, because the IPv4 and IPv6 tables have chains with the same
             // names.
             chains: BTreeSet::from_iter(chains).into_iter().cloned().collect(),
-            ports: Excerpt::default(),
+            ports: self.failing_ports.clone(),
         }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
         problems.extend(self.ports.problems());
@@ -229,6 +232,32 @@ impl Paths {
         );
         problems
     }
+}
+
+fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
+    // The checks of this node's own addresses have the unspecified ones in their ids.
+    let any = vec![IpAddr::from([0_u8; 4]), IpAddr::from([0_u8; 16])];
+    let ips = [any, config.vip_addresses()].concat();
+    let of_services = config.services.iter().flat_map(|service| {
+        service
+            .listen
+            .iter()
+            .map(|at| (service.id, at.port(), service.transport.as_str()))
+    });
+    let local = config
+        .vips
+        .iter()
+        .flat_map(|vip| &vip.local_ports)
+        .map(|port| (ServiceId::default(), *port, "tcp"));
+    let failing = of_services.chain(local).filter(|(id, port, _)| {
+        ips.iter().any(|ip| {
+            core.paths()
+                .is_failing(PortId::new(*id, (*ip, *port).into()))
+        })
+    });
+    failing
+        .map(|(_, port, protocol)| format!("{port}/{protocol}"))
+        .collect()
 }
 
 /// Converts a path check that the core has planned into an order for the `health` thread. `None` if
@@ -311,6 +340,7 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
             return None;
         }
         Outcome::Lossy => PathError::Lossy,
+        Outcome::NoListener => PathError::NoListener,
         Outcome::NoBackend => PathError::NoBackend,
         Outcome::Fails(kind) => kind.into(),
     };

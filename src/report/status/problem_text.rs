@@ -754,7 +754,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             let (destination, hint) = match path {
                 CheckedPath::Vip { vip, member } => (
                     format!("`{service}` through `{vip}` ({address}) on `{member}`"),
-                    "`sudo chinthe doctor` on that node prints the commands that open the port; look at its routes, too. If its firewall admits only clients, set `path_check = false`",
+                    "`sudo chinthe doctor` on that node prints the commands that open the port; look at its routes, too",
                 ),
                 CheckedPath::Tunnel { vip, member } => (
                     format!("`{service}` through the tunnel of `{vip}` ({address}) on `{member}`"),
@@ -774,8 +774,12 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 ),
             };
             let is_local_port = *service == local_port_name(address.port());
-            let hint = if is_local_port && *error == PathError::Refused {
+            let hint = if is_local_port
+                && matches!(error, PathError::Refused | PathError::NoListener)
+            {
                 "start the program on that node; `ss -ltn` shows whether it listens at this port and IP version. `path_check = false` of the VIP turns the check off"
+            } else if is_local_port {
+                "`sudo chinthe doctor` on that node prints the commands that open the port; if its firewall may admit only clients, set `path_check = false` for the VIP"
             } else {
                 hint
             };
@@ -786,6 +790,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 PathError::Lossy => {
                     "a part of the attempts fails, perhaps those to one of its backends"
                 }
+                PathError::NoListener => "its program doesn't listen at each address of the VIP",
                 PathError::NoBackend => "its backends accept no connections",
             };
             (
@@ -832,11 +837,12 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             ),
             "the switch or hypervisor has to accept foreign source addresses from the nodes; a route needs port 7782/udp between them",
         ),
-        PathFault::Firewall { chains, .. } => (
+        PathFault::Firewall { chains, ports } => (
             node,
             format!(
-                "a path check fails, and the firewall of `{node}` drops packets{}",
+                "a path check fails, and the firewall of `{node}` drops packets{}{}",
                 chains.text(" in ", ", ", String::clone),
+                ports.text("; the checks need ", ", ", String::clone)
             ),
             "`sudo chinthe doctor` on that node prints the commands for ufw, firewalld or nftables; a proxied service needs `input` and `output`, one in the kernel needs `forward`",
         ),

@@ -147,6 +147,8 @@ pub enum PathError {
     Lossy,
     /// The backends behind the address accept no connections either.
     NoBackend,
+    /// A backup's local program would not accept the VIP's clients.
+    NoListener,
 }
 
 impl From<FailureKind> for PathError {
@@ -183,8 +185,8 @@ pub enum PathFault {
     DefaultRoute { vip: String },
     /// The gateway of this node doesn't answer, and that of another candidate for a VIP does.
     Gateway { vip: String },
-    /// A path check of this node fails, and these chains of its firewall drop packets. `ports` is
-    /// empty; version 0.4.0 needs the field.
+    /// A path check of this node fails, and these chains of its firewall drop packets. `ports` are
+    /// those whose checks fail.
     Firewall {
         chains: Excerpt<String>,
         ports: Excerpt<String>,
