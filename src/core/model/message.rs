@@ -158,6 +158,8 @@ pub enum ListenerState {
     OnlyAtVip,
     /// No local program listens at an address of the VIP.
     Missing,
+    /// The host's firewall has no rule that admits the forwarded packets to one of the backends.
+    Blocked,
     /// The accept queue is full, clients wait at a service's limit, or a forwarded backend has few
     /// source ports left.
     Full,

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::comparison::{ComparedAbilities, Measured};
 use crate::members::BLOCKED_INTERVALS;
 use crate::model::{
-    Advertisement, Cause, MemberId, PathFailure, VipAdvertisement, VipId, VipSettings, VipState,
+    Advertisement, Cause, ListenerState, MemberId, PathFailure, VipAdvertisement, VipId,
+    VipSettings, VipState,
 };
 
 /// Why a VIP would not be served.
@@ -155,6 +156,12 @@ impl Eligible<'_> {
     fn is_worse_than(self, other: Self, vip: &VipSettings) -> bool {
         let measured = |one: Self| Measured::advertised(one.node, one.vip);
         let is_full = |one: Self| vip.has_full_port(one.node.listeners());
+        let is_blocked = |one: Self| {
+            one.node
+                .listeners()
+                .values()
+                .any(|state| *state == ListenerState::Blocked)
+        };
         // Nodes with another configuration may have other services and checks.
         let is_comparable = self.node.config == other.node.config;
         let lacks_something = measured(self)
@@ -162,6 +169,7 @@ impl Eligible<'_> {
             .is_some()
             || self.vip.failed_checks > other.vip.failed_checks;
         is_comparable && lacks_something
+            || is_blocked(self) && !is_blocked(other)
             || is_full(self) && !is_full(other)
             || self.vip.path_failure == Some(PathFailure::Avoided)
     }

@@ -505,6 +505,15 @@ impl Forwarding {
             .collect()
     }
 
+    /// The services whose packets to some backend no rule of the host's firewall admits.
+    pub(super) fn blocked_services(&self) -> impl Iterator<Item = ServiceId> {
+        let dropped = self
+            .obstructions
+            .iter()
+            .filter(|(_, admission)| **admission == Admission::Dropped);
+        dropped.map(|((service, _), _)| *service)
+    }
+
     /// The backends that have few source ports left at an address of a VIP.
     pub(super) fn crowded_backends(&self) -> impl Iterator<Item = (ServiceId, BackendId, IpAddr)> {
         // Services with the same VIP and the same backend share their source ports.

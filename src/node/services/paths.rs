@@ -78,6 +78,7 @@ impl Paths {
             let sample = Sample {
                 listeners: tcp_listeners().unwrap_or_default(),
                 loads: proxy.loads(),
+                blocked: forwarding.blocked_services().collect(),
                 crowded: forwarding
                     .crowded_backends()
                     .map(|(service, ..)| service)

@@ -24,6 +24,8 @@ pub(super) struct Sample {
     pub(super) loads: BTreeMap<ServiceId, (u64, bool)>,
     /// The forwarded services that have a backend with few source ports.
     pub(super) crowded: BTreeSet<ServiceId>,
+    /// The forwarded services that the host's firewall keeps from a backend.
+    pub(super) blocked: BTreeSet<ServiceId>,
 }
 
 #[derive(Default)]
@@ -49,7 +51,14 @@ impl Ports {
         self.overflowed_at
             .retain(|_, at| now.since(*at) < FULL_TIME);
         self.sample_services(&sample, config, now);
-        let mut states = BTreeMap::new();
+        let blocked = config
+            .services
+            .iter()
+            .filter(|service| sample.blocked.contains(&service.id));
+        let blocked = blocked.flat_map(|service| &service.listen);
+        let mut states: BTreeMap<_, _> = blocked
+            .map(|at| (at.port(), ListenerState::Blocked))
+            .collect();
         for vip in config.vips.iter().filter(|_| !sample.listeners.is_empty()) {
             let checked = [
                 vip.ips().find(IpAddr::is_ipv4),
