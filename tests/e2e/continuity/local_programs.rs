@@ -14,7 +14,7 @@ use socket2::{Domain, Socket, Type};
 use crate::support::firewall::drop_packets;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
-use crate::support::problems::{await_none, await_problem};
+use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
 use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, has_vip, holder};
@@ -395,7 +395,10 @@ fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: S
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
     let open = cluster.connect("client", 1)?;
-    let output = ha2.command().args(["drain", "--node", "ha1"]).succeed()?;
+    let output = ha2
+        .command()
+        .args(["drain", "--node", "ha1"])
+        .exit_with(&[0])?;
     assert!(
         output.contains("open connections on ha1: 2\nnote: no spare node"),
         "{output}"
@@ -515,8 +518,9 @@ fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restar
     let mut cluster = Cluster::start(sandbox, 2, BOTH_PORTS)?;
     let [_on_all, on_vip, _on_ipv6] = cluster.listeners.remove(0);
     drop(on_vip);
-    await_problem(&cluster.lab, "ha2", "path_fails", &["`5001/tcp` on `ha1`"])?;
     cluster.await_holder("ha2")?;
+    await_listed(&cluster.lab, "ha2", "path_fails", &["`5001/tcp` on `ha1`"])?;
+    await_problem(&cluster.lab, "ha2", "no_spare", &["without `ha2`"])?;
     let _on_vip = cluster
         .lab
         .machine("ha1")?
@@ -563,6 +567,7 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
         cluster.await_only("ha1")?;
         assert_continue(&open);
         assert_reset_on_both_ends(&meanwhile);
+        cluster.await_only("ha1")?;
         // Without a carrier, ha1 has released the VIP. So it returns as a backup, and ha2 is the
         // holder for a while.
         if !loses_carrier {

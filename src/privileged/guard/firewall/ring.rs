@@ -800,9 +800,11 @@ fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts])
         .in_set("on_link");
     let clients = [to(version, "closed").only_first_syn(), datagram];
     let served = Rule::new().jump("served");
+    // The rules outlast the addresses by a moment, in which own clients reach the holder again.
+    let local = Rule::new().only_to_this_host();
     let refusals = [
-        Rule::new().only_tcp().reject(),
-        Rule::new().reject_by_icmp(version),
+        local.clone().only_tcp().reject(),
+        local.reject_by_icmp(version),
     ];
     let stale = [
         version.destination(Rule::new()).not_in_set("on_link"),
