@@ -15,7 +15,7 @@ use chinthe_report::admin::{
     self, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
     parse_override_duration, parse_vip, target_text,
 };
-use chinthe_report::status::{Backend, ProblemKind, Status, Verdict};
+use chinthe_report::status::{Backend, Status, Verdict};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
@@ -32,14 +32,15 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
     report_connections(&target, node, arguments.wait)?;
     let (_, status) = admin::fetch_status(&target)?;
-    let note = status.problems.iter().find(|problem| {
-        matches!(
-            problem.kind,
-            ProblemKind::NoSpare | ProblemKind::NoSparePlanned
-        )
-    });
-    if let Some(note) = note {
-        print_error(&format!("note: {}\n", note.message));
+    let missing = status
+        .vips
+        .iter()
+        .find_map(|vip| Some((&vip.name, vip.missing_spare.as_ref()?)));
+    if let Some((vip, missing)) = missing {
+        print_error(&format!(
+            "note: no spare node for `{vip}`: {}\n",
+            missing.text()
+        ));
     }
     Ok(())
 }
@@ -50,9 +51,9 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
         return Ok(());
     };
     let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
-    let deadline = Instant::now() + RISE_TIMEOUT;
-    while !is_up(&admin::fetch_status(&target)?.1, name) {
-        if Instant::now() >= deadline {
+    let began = Instant::now();
+    while !is_up(&admin::fetch_status(&target)?.1, name, began.elapsed()) {
+        if began.elapsed() >= RISE_TIMEOUT {
             return Err(Failure::new(
                 format!("`{name}` is ready, but not up"),
                 "`chinthe status` has the result of its health check",
@@ -66,7 +67,7 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
 
 /// Whether the backends `SERVICE/BACKEND` are up for all nodes that get clients. A replica counts as
 /// up when it replies with its role.
-fn is_up(status: &Status, name: &str) -> bool {
+fn is_up(status: &Status, name: &str, waited: Duration) -> bool {
     let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
     let gets_clients = |node: &str| status.vips.iter().any(|vip| vip.share_of(node) > 0.0);
     let passes = |backend: &Backend| {
@@ -76,7 +77,11 @@ fn is_up(status: &Status, name: &str) -> bool {
             .filter(|(node, _)| gets_clients(node))
             .peekable();
         let has_result = views.peek().is_some() || backend.health == Verdict::Up;
-        backend.has_other_role || has_result && views.all(|(_, view)| *view == Verdict::Up)
+        // A backend that has just been restarted still has its verdict from before.
+        let is_checked = waited >= Duration::from_millis(backend.check_period_ms);
+        let is_falling = backend.health == Verdict::Up && backend.last_check_failed;
+        let is_up = has_result && !is_falling && views.all(|(_, view)| *view == Verdict::Up);
+        is_checked && (is_up || backend.has_other_role)
     };
     let services = status
         .services

@@ -678,6 +678,9 @@ impl Snapshot {
             connections_total: counted.map(|counted| counted.connections),
             connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
             usable: backend.is_usable(),
+            last_check_failed: backend.last_checks_failed(),
+            check_period_ms: (configured.check.interval + configured.check.timeout).as_millis()
+                as u64,
             silent: own.iter().any(|problem| match problem {
                 Problem::BackendSilent { backend: name, .. } => *name == (service, backend).into(),
                 _ => false,

@@ -57,6 +57,12 @@ pub struct Backend {
     /// Whether the backend gets new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
+    /// Whether the backend has failed this node's latest health check, even if it still counts as up.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub last_check_failed: bool,
+    /// The longest time between two results of the health check, in milliseconds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub check_period_ms: u64,
     /// Whether this node reports the problem `backend_silent`: the backend has sent its last
     /// clients no reply.
     #[serde(default, skip_serializing_if = "is_default")]
