@@ -80,6 +80,10 @@ impl Goal {
                         text,
                     }) if is_forced => print_report(&format!("note: {text}\n")),
                     Some(delay) => self.report(&delay),
+                    None if matches!(self, Self::Drained(_)) && !is_forced => {
+                        find_unreachable_holder(target, before)
+                            .map_or(Ok(()), |delay| self.report(&delay))
+                    }
                     None => Ok(()),
                 };
             }
@@ -137,6 +141,43 @@ impl Goal {
             Self::Ready(_) | Self::Moved { .. } | Self::Home(_) => None,
         });
         delays.min_by_key(|delay| delay.is_blocked)
+    }
+}
+
+/// Waits for the first path checks of the new holders, and returns a failure. A firewall's rules for
+/// the VIP's own address show only then.
+fn find_unreachable_holder(target: &ServerAddress, before: &Status) -> Option<Delay> {
+    // An old holder with open connections can't check forwarded services.
+    if before.services.iter().any(|service| service.is_forwarded) {
+        return None;
+    }
+    let passes = |vip: &Vip| {
+        vip.path_checks
+            .values()
+            .any(|verdict| *verdict == chinthe_core::Verdict::Up)
+    };
+    let began = Instant::now();
+    loop {
+        let (_, status) = admin::fetch_status(target).ok()?;
+        let mut pairs = before
+            .vips
+            .iter()
+            .zip(&status.vips)
+            .filter(|(_, vip)| !vip.moves_externally);
+        let (_, vip) =
+            pairs.find(|(old, new)| old.holder != new.holder && passes(old) && !passes(new))?;
+        if began.elapsed() >= BLOCKED_TIMEOUT {
+            let text = format!(
+                "the path check of the new holder of `{}` {}",
+                vip.name,
+                vip.path_text()?
+            );
+            return Some(Delay {
+                is_blocked: true,
+                text,
+            });
+        }
+        std::thread::park_timeout((began.elapsed() / 10).clamp(PAUSES.0, PAUSES.1));
     }
 }
 

@@ -524,6 +524,7 @@ impl Snapshot {
                 .map(|id| (self.member_name(*id), percent))
                 .collect(),
             address_present: facts.is_present,
+            moves_externally: election.has_notify() || vip.announce == config::Announce::Route,
             local_ports: vip.local_ports.iter().copied().collect(),
             local_connections,
             tracks: self.tracks(vip),

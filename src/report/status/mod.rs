@@ -284,6 +284,9 @@ pub struct Vip {
     /// Whether this node's kernel has all of the VIP's addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub address_present: bool,
+    /// Whether a `notify` command or a routing daemon takes part in a move, which can then take longer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub moves_externally: bool,
     /// The TCP ports of local programs whose connections continue through a move.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_ports: Vec<u16>,
