@@ -312,7 +312,12 @@ impl Search<'_> {
                         .is_some_and(|result| result.verdict == Verdict::Up)
                         && core.is_present(*member, *now)
                 });
-        if result.verdict != Verdict::Down || is_harmless(&node.config, check.id, result) {
+        // The operator may stop the programs of a drained node.
+        let is_drained = core.overrides().node(&node.identity.name, *now) != AdminState::Ready;
+        if result.verdict != Verdict::Down
+            || is_drained
+            || is_harmless(&node.config, check.id, result)
+        {
             return;
         }
         let failure = core
