@@ -1,11 +1,13 @@
 //! The search for problems in a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::snapshot::{Snapshot, is_other_role, other_role};
 use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
+use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{self as config, CheckKind, Config};
 use chinthe_core::{
     AdminState, BLOCKED_INTERVALS, Backend, Cause, CheckId, CheckResult, CommandFailure,
@@ -562,6 +564,7 @@ impl Search<'_> {
             });
         }
 
+        self.in_listen(configured);
         self.in_limits(service, configured);
         self.in_replies(service);
         for backend in service.backends() {
@@ -572,6 +575,38 @@ impl Search<'_> {
                     backend: (service, backend).into(),
                 });
             }
+        }
+    }
+
+    /// Reports a service that a VIP is meant for, and that listens at no address of a VIP or a node.
+    /// The proxy can bind any address, so a typing error would go unnoticed.
+    fn in_listen(&mut self, service: &config::Service) {
+        let config = &self.snapshot.node.config;
+        let is_meant = |vip: &config::Vip| {
+            let is_tracked = vip
+                .track
+                .iter()
+                .any(|track| track.what == Tracked::Service(service.id));
+            is_tracked || !vip.has_service && vip.local_ports.is_empty() && vip.track.is_empty()
+        };
+        let exists = |at: &SocketAddr| {
+            at.ip().is_unspecified()
+                || config
+                    .vips
+                    .iter()
+                    .flat_map(config::Vip::ips)
+                    .any(|ip| ip == at.ip())
+                || config.cluster.nodes.values().any(|ip| *ip == at.ip())
+                || ThisHost.is_local(at.ip())
+        };
+        if let Some(&address) = service.listen.first()
+            && !service.listen.iter().any(exists)
+            && config.vips.iter().any(is_meant)
+        {
+            self.found.push(Problem::ListenAddressUnknown {
+                service: service.name.clone(),
+                address,
+            });
         }
     }
 

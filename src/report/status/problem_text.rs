@@ -380,6 +380,13 @@ impl Problem {
                 format!("`{node}` can't serve `{service}`: {message}"),
                 hint.as_deref().unwrap_or_default(),
             ),
+            Self::ListenAddressUnknown { service, address } => of_node(
+                service,
+                format!(
+                    "`{service}` listens at {address}, which is neither a VIP nor an address of `{node}`"
+                ),
+                "check `listen` for a typing error",
+            ),
             Self::ForwardingMissing {
                 failure: Failure { message, hint },
             } => of_node(

@@ -378,6 +378,8 @@ problems! {
         "A node can't hold a VIP because of the VIP's interface.";
     ListenerMissing(service: String, failure: Failure) "listener_missing" Degraded Node after 0 s:
         "A node could not open a port of a service again after a crash. It holds no VIP until the port is free.";
+    ListenAddressUnknown(service: String, address: SocketAddr) "listen_address_unknown" Degraded Node after 3 s:
+        "A service listens only at addresses that neither a VIP nor the node has.";
     ForwardingMissing(failure: Failure) "forwarding_missing" Degraded Node after 3 s:
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
     ForwardingBlocked(service: String, chain: String) "forwarding_blocked" Degraded Node after 3 s:

@@ -86,8 +86,29 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
     let reasons = ["`myweb`", "`web1` is drained", "`web2` has the weight 0"];
     await_problem(&scene.lab, "ha1", "service_without_backend", &reasons)?;
     await_problem(&scene.lab, "ha2", "service_without_backend", &reasons)?;
-    operate(ha1, &["ready", "myweb/web1"])?;
-    await_none(&scene.lab, &["ha1", "ha2"])
+
+    // `ready --wait` doesn't trust the verdict from before a restart.
+    scene.lab.web("web1")?.stop()?;
+    let mut ready = ha1
+        .command()
+        .args(["ready", "myweb/web1", "--wait"])
+        .spawn()?;
+    await_problem(&scene.lab, "ha1", "backend_down", &["web1"])?;
+    assert!(ready.try_wait()?.is_none());
+    scene.lab.web("web1")?.start()?;
+    assert!(ready.wait()?.success());
+    await_none(&scene.lab, &["ha1", "ha2"])?;
+
+    crate::support::reload::change(
+        ha1,
+        &DEFAULT_CONFIG.replace("0.0.0.0:80", "192.168.56.96:81"),
+    )?;
+    await_problem(
+        &scene.lab,
+        "ha1",
+        "listen_address_unknown",
+        &["192.168.56.96"],
+    )
 }
 
 fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -> Outcome {
