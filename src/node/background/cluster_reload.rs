@@ -33,7 +33,7 @@ use chinthe_privileged::launcher::files::Files;
 use chinthe_report::admin::{ReloadResult, Reloaded};
 use chinthe_report::status::{copy_command, diff_command};
 use chinthe_report::telemetry::Event;
-use chinthe_wire::random;
+use chinthe_wire::{random, secret_id};
 
 /// How long the other nodes may take to answer the check step or the apply step of a reload.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
@@ -48,6 +48,24 @@ struct CheckedFiles {
     digest: String,
     secrets: Vec<Secret>,
     read_at: Instant,
+}
+
+impl CheckedFiles {
+    fn secret_ids(&self) -> Vec<u32> {
+        self.secrets
+            .iter()
+            .map(|secret| secret_id(secret.as_bytes()))
+            .collect()
+    }
+
+    /// Whether this node and the one that has answered would refuse each other's messages.
+    fn has_other_secret_than(&self, answer: &Answer) -> bool {
+        let own = self.secret_ids();
+        let theirs = &answer.secret_ids;
+        own.first()
+            .zip(theirs.first())
+            .is_some_and(|(sent, received)| !theirs.contains(sent) || !own.contains(received))
+    }
 }
 
 /// Both roles in `chinthe reload --cluster`: the node that sends the requests, and a node that
@@ -170,6 +188,15 @@ impl<'a> ClusterReload<'a> {
         members.retain(|name, _| !without.contains(name));
         members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
         let mut checked = self.collect(request, members.keys()).await?;
+        for (name, member) in self.view().await?.members {
+            if member
+                .answer
+                .is_some_and(|answer| own.has_other_secret_than(&answer))
+                && let Some(outcome @ Ok(_)) = checked.get_mut(&name)
+            {
+                *outcome = Err("its secret file differs from that of this node".into());
+            }
+        }
         let mut hints = vec!["no node has reloaded".to_owned()];
         let mut dead = Vec::new();
         for ((name, outcome), member) in checked.iter_mut().zip(members.values()) {
@@ -294,6 +321,10 @@ impl<'a> ClusterReload<'a> {
                         request,
                         outcome,
                         admin_listeners,
+                        secret_ids: stored
+                            .get(&request.id)
+                            .map(CheckedFiles::secret_ids)
+                            .unwrap_or_default(),
                     }),
                 ));
             }

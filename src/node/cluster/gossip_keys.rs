@@ -563,6 +563,7 @@ mod tests {
         let answer = Answer {
             request,
             outcome: Err(format!("é\n{}", "\"".repeat(900))),
+            secret_ids: Vec::new(),
             admin_listeners: None,
         };
         let values = BTreeMap::from([

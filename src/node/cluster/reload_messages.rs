@@ -32,6 +32,9 @@ pub(crate) struct Answer {
     /// The digest of `admin.listen` and `admin.socket` in the checked file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) admin_listeners: Option<String>,
+    /// The ids of the secrets in the checked files. The first one seals.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) secret_ids: Vec<u32>,
 }
 
 /// The members of the cluster and their answers, as the node that runs a cluster reload sees them.

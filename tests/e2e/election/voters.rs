@@ -292,8 +292,11 @@ fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -
     write(&three)?;
     await_none(lab, &["ha2"])?;
 
+    let secret = "another secret of more than 32 bytes";
+    fs::write(ha2.secret(), secret)?;
+    assert!(reload(1)?.contains("secret file differs"));
     for node in lab.nodes() {
-        fs::write(node.secret(), "another secret of more than 32 bytes")?;
+        fs::write(node.secret(), secret)?;
     }
     reload(0)?;
     await_voters(lab, &["ha1", "ha2", "ha3"])?;
