@@ -156,12 +156,14 @@ impl Eligible<'_> {
     fn is_worse_than(self, other: Self, vip: &VipSettings) -> bool {
         let measured = |one: Self| Measured::advertised(one.node, one.vip);
         let is_full = |one: Self| vip.has_full_port(one.node.listeners());
-        let is_blocked = |one: Self| {
-            one.node
-                .listeners()
-                .values()
-                .any(|state| *state == ListenerState::Blocked)
-        };
+        // No path check sees these states if the nodes have no own address of that IP version.
+        let has_unusable_port = self.node.listeners().iter().any(|(port, state)| {
+            let is_unusable = *state == ListenerState::Blocked
+                || *state == ListenerState::Missing && vip.local_ports.contains(port);
+            is_unusable
+                && other.node.extension.is_some()
+                && other.node.listeners().get(port) != Some(state)
+        });
         // Nodes with another configuration may have other services and checks.
         let is_comparable = self.node.config == other.node.config;
         let lacks_something = measured(self)
@@ -169,7 +171,7 @@ impl Eligible<'_> {
             .is_some()
             || self.vip.failed_checks > other.vip.failed_checks;
         is_comparable && lacks_something
-            || is_blocked(self) && !is_blocked(other)
+            || has_unusable_port
             || is_full(self) && !is_full(other)
             || self.vip.path_failure == Some(PathFailure::Avoided)
     }
