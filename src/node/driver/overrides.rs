@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::cluster::gossip_keys::wall_clock;
 use crate::setup::Node;
 use chinthe_config::{Vip, did_you_mean};
-use chinthe_core::{AdminState, Core, Override, OverrideTarget, Time};
+use chinthe_core::{AdminState, Core, Override, OverrideTarget, OverrideValue, Time};
 use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_report::status::{describe_shortage, list};
 use chinthe_wire::member_id;
@@ -76,7 +76,9 @@ pub(super) fn check_spares(
             );
             return refuse(
                 reason,
-                spares.has_starting_node(&without) || spares.has_unchecked_node(&without),
+                has_returning_node(core, name)
+                    || spares.has_starting_node(&without)
+                    || spares.has_unchecked_node(&without),
             );
         }
     }
@@ -84,6 +86,17 @@ pub(super) fn check_spares(
         return refuse("the ports of another node are not checked yet".into(), true);
     }
     Ok(())
+}
+
+/// Whether the drain of a node has just ended. Its checks may still have their results from the
+/// operator's work there.
+fn has_returning_node(core: &Core, except: &str) -> bool {
+    const RETURN_MILLISECONDS: u64 = 20_000;
+    core.overrides().iter().any(|(target, entry)| {
+        matches!(target, OverrideTarget::Node { node } if node != except)
+            && entry.value == OverrideValue::State(AdminState::Ready)
+            && wall_clock().abs_diff(entry.stamp.milliseconds) < RETURN_MILLISECONDS
+    })
 }
 
 /// Builds an override written by this node, with a timestamp that is later than those of all
