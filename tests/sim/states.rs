@@ -1,5 +1,5 @@
-//! `src/core/vip/STATES.md`: the guard and the kernel follow the core's state of each VIP, whatever
-//! process has ended in between.
+//! `src/core/vip/STATES.md`: the guard and the kernel follow the core's state of each VIP, also
+//! after a process has ended.
 
 use std::time::Duration;
 

@@ -201,7 +201,7 @@ impl Reloads {
     }
 }
 
-/// A sender whose result goes on to `answer`, with the warnings of the new file.
+/// Returns a sender that adds the warnings of the new file to a result, and sends it to `answer`.
 fn with_warnings(
     answer: oneshot::Sender<ReloadResult>,
     lints: &[Lint],
