@@ -15,13 +15,15 @@ use anyhow::{Context, Result, anyhow, ensure};
 use chinthe_lab::{Lab, Sandbox, TARGET, enter};
 
 use crate::contenders::{is_installed, missing};
-use crate::load::{Job, Load, Until};
+use crate::load::{Job, Load, Seen, Until};
 use crate::report::median;
 
 const CONTENDERS: [&str; 3] = ["direct", "haproxy", "kernel"];
 const GENERATORS: u16 = 2;
 /// The clients of each generator.
 const CLIENTS: usize = 32;
+/// The downloads of each generator.
+const STREAMS: usize = 2;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A load generator, and the address at which each contender leads to its backend.
@@ -32,9 +34,9 @@ struct Generator {
 
 #[derive(Clone, Copy, Default)]
 struct Sample {
-    /// Exchanges per second.
+    /// Exchanges or megabytes per second.
     rate: f64,
-    /// The machine's CPU seconds per exchange.
+    /// The machine's CPU seconds per exchange or megabyte.
     cpu: f64,
 }
 
@@ -72,6 +74,7 @@ fn compare(sandbox: Sandbox, rounds: usize, window: Duration) -> Result<()> {
     for (name, job) in [
         ("requests", Job::Requests),
         ("connections", Job::Connections),
+        ("download, MB", Job::Down),
     ] {
         let mut samples = vec![[Sample::default(); 3]; rounds];
         for (number, round) in samples.iter_mut().enumerate() {
@@ -171,8 +174,9 @@ fn sample(
     job: Job,
     window: Duration,
 ) -> Result<Sample> {
+    let clients = if job == Job::Down { STREAMS } else { CLIENTS };
     run_all(lab, generators, |Generator { load, targets }| {
-        load.open(job, targets[contender], CLIENTS)?;
+        load.open(job, targets[contender], clients)?;
         load.run(Until::Over(window / 4))
     })?;
     let began = Instant::now();
@@ -183,7 +187,11 @@ fn sample(
     let seconds = began.elapsed().as_secs_f64();
     let (cores, unused) = unused_time()?;
     run_all(lab, generators, |generator| generator.load.close())?;
-    let count = seen.iter().map(|seen| seen.count).sum::<u64>() as f64;
+    let amount = |seen: &Seen| match job {
+        Job::Down => seen.bytes as f64 / 1e6,
+        _ => seen.count as f64,
+    };
+    let count: f64 = seen.iter().map(amount).sum();
     ensure!(count > 0.0, "{} answers nothing", CONTENDERS[contender]);
     Ok(Sample {
         rate: count / seconds,
