@@ -2,12 +2,13 @@
 
 use std::env;
 use std::error::Error;
+use std::ffi::OsString;
 use std::fs;
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, LabError, Node, Sandbox, Sessions, TARGET};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::operation::reload_vips::with_second_vip;
@@ -36,6 +37,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(events_continue_through_two_upgrades),
     test_fn!(a_long_interval_keeps_vip_and_connections),
     test_fn!(the_previous_release_works_beside_this_one_and_upgrades_to_it).long(),
+    test_fn!(a_cluster_of_the_previous_release_is_upgraded_node_by_node).long(),
+    test_fn!(forwarded_connections_continue_through_an_upgrade_from_the_previous_release).long(),
 ];
 
 /// Runs a command of this version on a node. Returns its output, or its error message.
@@ -491,9 +494,66 @@ fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbox) -> Outcome {
-    let Some(previous) = env::var_os("CHINTHE_PREVIOUS") else {
+/// The binary of the previous release. Without one, the test is reported as skipped.
+fn previous_release() -> Option<OsString> {
+    let previous = env::var_os("CHINTHE_PREVIOUS");
+    if previous.is_none() {
         println!("skipped: CHINTHE_PREVIOUS names no binary; `tests/run --long` sets it");
+    }
+    previous
+}
+
+fn a_cluster_of_the_previous_release_is_upgraded_node_by_node(sandbox: Sandbox) -> Outcome {
+    upgrade_node_by_node(sandbox, ConfigSource::Proxied)
+}
+
+fn forwarded_connections_continue_through_an_upgrade_from_the_previous_release(
+    sandbox: Sandbox,
+) -> Outcome {
+    upgrade_node_by_node(sandbox, ConfigSource::Kernel)
+}
+
+/// Follows `config/guide/upgrading.md`. The holder has a backup of each version during its upgrade.
+fn upgrade_node_by_node(sandbox: Sandbox, config: ConfigSource) -> Outcome {
+    const NODES: [&str; 3] = ["ha2", "ha1", "ha3"];
+    let Some(previous) = previous_release() else {
+        return Ok(());
+    };
+    install(previous)?;
+    let cluster = scene::default_cluster(sandbox).program(INSTALLED);
+    let scene = Scene::of(cluster.nodes(NODES.len()).config(config))?;
+    ready(&scene)?;
+    await_none(&scene.lab, &NODES)?;
+    let ha1 = scene.node("ha1")?;
+    let term = term(ha1)?;
+    let began = Instant::now();
+    let sessions = scene.lab.sessions(20)?;
+    install(CHINTHE)?;
+    for (already_upgraded, name) in NODES.into_iter().enumerate() {
+        assert_eq!(count_upgraded_members(ha1)?, already_upgraded);
+        upgrade(scene.node(name)?)?;
+        scene.lab.wait_for("the new version", WAIT_TIMEOUT, || {
+            count_upgraded_members(ha1).is_ok_and(|count| count > already_upgraded)
+        })?;
+        await_none(&scene.lab, &NODES)?;
+    }
+    assert_untouched(&scene, began, term)?;
+    assert_all_survive(sessions);
+    scene.moves_to("ha2", |_| ha1.power_off())?;
+    scene.assert_one_answerer();
+    Ok(())
+}
+
+/// The number of members that have this version in the status of `node`.
+fn count_upgraded_members(node: &Node) -> Result<usize, LabError> {
+    let status = node.status()?;
+    let members = status["members"].as_array().into_iter().flatten();
+    let upgraded = members.filter(|member| member["version"] == env!("CARGO_PKG_VERSION"));
+    Ok(upgraded.count())
+}
+
+fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbox) -> Outcome {
+    let Some(previous) = previous_release() else {
         return Ok(());
     };
     install(&previous)?;
