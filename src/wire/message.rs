@@ -225,8 +225,8 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, PortId,
-        RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
+        Abilities, ConnectionList, Extension, Findings, Grant, Incarnation, LastSeen,
+        ListenerState, PortId, RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
     };
     use proptest::prelude::*;
 
@@ -381,6 +381,21 @@ mod tests {
                     client: ([198, 51, 100, 7].into(), 50_000),
                 }],
             }),
+            Message::Advertisement(Advertisement {
+                extension: Some(Extension {
+                    listeners: [
+                        (80, ListenerState::OnlyAtVip),
+                        (81, ListenerState::Missing),
+                        (82, ListenerState::Blocked),
+                        (443, ListenerState::Full),
+                    ]
+                    .into(),
+                    other_address: Some([192, 0, 2, 1].into()),
+                    only_multicast_from: vec![MemberId(9)],
+                    drained_backends: 300,
+                }),
+                ..advertisement()
+            }),
         ]
     }
 
@@ -404,6 +419,7 @@ mod tests {
     fn the_stored_messages_are_read_and_written() {
         assert_read_and_written(include_str!("../../tests/versions/0.3.0/messages.txt"));
         assert_read_and_written(include_str!("../../tests/versions/0.4.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.5.0/messages.txt"));
     }
 
     /// An earlier version reads a message of this one if the new bytes only follow the old ones.
