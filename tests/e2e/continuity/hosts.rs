@@ -177,7 +177,8 @@ fn run_row(sandbox: Sandbox, host: Host) -> Outcome {
         for ((client, program), fates) in cluster.observe(event, before, after)? {
             println!("{host:?}, {event:?}, {client}, {program:?}: {fates:?}");
             let is_named = matches!(program, Program::Proxy | Program::AtLocalPort);
-            // The guest's frames still meet their conntrack entry on ha1: see `limits.md`.
+            // The guest's frames still meet their conntrack entry on ha1: see
+            // `src/privileged/README.md`.
             let stays = (client, program) == (GUEST, Program::Published);
             let continues = event == Event::Pause || is_named && has_ring || stays;
             if fates
