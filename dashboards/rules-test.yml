@@ -469,3 +469,17 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheLookupFails",service="s",backend="b1"}', value: 1 }
+  - name: the description names the object, and the summary does not
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_member_up{cluster="shop",node="ha1",member="ha3"}', values: 0x5 }
+    alert_rule_test:
+      - alertname: ChintheNodeDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: shop, node: ha3 }
+            exp_annotations:
+              summary: A node is down.
+              description: ha3 of shop is down. No node that Prometheus reaches gets messages from it.
+              runbook_url: RUNBOOK.md#chinthe-node-down
+              dashboard_url: /d/chinthe-cluster?var-cluster=shop

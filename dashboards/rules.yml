@@ -2,6 +2,8 @@
 #
 # * Each alert states one condition of one object, and has that object's labels. It reads no other
 #   alert: alertmanager.yml groups the alerts, and inhibits the consequences of a cause.
+# * `summary` is a constant text, so it fits a notification with several alerts. `description` names
+#   the object.
 # * `critical` means that clients are hurt now, or that no alert could show it.
 # * The `for` of a cause is not longer than that of the alerts which it inhibits.
 # * The rules work with a scrape interval of up to one minute. A takeover between the scrapes of two
@@ -37,8 +39,10 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'Prometheus reaches no node of {{ $labels.cluster }}'
-          description: "All nodes are down, or the network to them is. No other alert of this cluster can fire."
+          summary: "Prometheus reaches no node of a cluster."
+          description: >-
+            Prometheus reaches no node of {{ $labels.cluster }}.
+            All nodes are down, or the network to them is. No other alert of this cluster can fire.
           runbook_url: RUNBOOK.md#chinthe-cluster-unreachable
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheMetricsAbsent
@@ -50,8 +54,10 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: 'Prometheus has discovered no node for {{ or $labels.config "chinthe" }}'
-          description: "No node has answered since Prometheus started, or the job is missing. No other alert can fire."
+          summary: "Prometheus has discovered no node."
+          description: >-
+            Prometheus has discovered no node for {{ or $labels.config "chinthe" }}.
+            No node has answered since Prometheus started, or the job is missing. No other alert can fire.
           runbook_url: RUNBOOK.md#chinthe-metrics-absent
           dashboard_url: /d/chinthe-cluster
       - alert: ChintheNodeNotScraped
@@ -60,8 +66,10 @@ groups:
         for: 3m
         labels: { severity: warning }
         annotations:
-          summary: 'Prometheus does not reach {{ $labels.node }} of {{ $labels.cluster }}'
-          description: "The other nodes report that it is alive. Alerts that need its metrics cannot fire."
+          summary: "Prometheus does not reach a node."
+          description: >-
+            Prometheus does not reach {{ $labels.node }} of {{ $labels.cluster }}.
+            The other nodes report that it is alive. Alerts that need its metrics cannot fire.
           runbook_url: RUNBOOK.md#chinthe-node-not-scraped
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
 
@@ -74,8 +82,10 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} is down'
-          description: "No node that Prometheus reaches gets messages from it."
+          summary: "A node is down."
+          description: >-
+            {{ $labels.node }} of {{ $labels.cluster }} is down.
+            No node that Prometheus reaches gets messages from it.
           runbook_url: RUNBOOK.md#chinthe-node-down
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheNodeStopped
@@ -86,8 +96,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} has not been started'
-          description: "It was stopped cleanly or added to the configuration more than five minutes ago, and is not drained."
+          summary: "A node has not been started."
+          description: >-
+            {{ $labels.node }} of {{ $labels.cluster }} has not been started.
+            It was stopped cleanly or added to the configuration more than five minutes ago, and is not drained.
           runbook_url: RUNBOOK.md#chinthe-node-stopped
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheNodeRestarts
@@ -97,8 +109,10 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: 'the daemon on {{ $labels.node }} of {{ $labels.cluster }} has started {{ $value }} times in 30 minutes'
-          description: "It probably crashes or is killed. Its journal has the reason."
+          summary: "A daemon restarts again and again."
+          description: >-
+            The daemon on {{ $labels.node }} of {{ $labels.cluster }} has started {{ $value }} times in 30 minutes.
+            It probably crashes or is killed. Its journal has the reason.
           runbook_url: RUNBOOK.md#chinthe-node-restarts
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
       - alert: ChinthePeerRefused
@@ -106,8 +120,10 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} refuses the messages of {{ $labels.subject }}'
-          description: "Their secrets, cluster names or versions differ, or their names are equal. `chinthe status` has the reason."
+          summary: "A node refuses the messages of another one."
+          description: >-
+            {{ $labels.node }} of {{ $labels.cluster }} refuses the messages of {{ $labels.subject }}.
+            Their secrets, cluster names or versions differ, or their names are equal. `chinthe status` has the reason.
           runbook_url: RUNBOOK.md#chinthe-peer-refused
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheNetworkSplit
@@ -120,8 +136,10 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: 'messages between {{ $labels.node }} and {{ $labels.member }} of {{ $labels.cluster }} do not arrive'
-          description: "Both nodes run. The network between them is split, in one direction or in both."
+          summary: "Messages between two nodes do not arrive."
+          description: >-
+            Messages between {{ $labels.node }} and {{ $labels.member }} of {{ $labels.cluster }} do not arrive.
+            Both nodes run. The network between them is split, in one direction or in both.
           runbook_url: RUNBOOK.md#chinthe-network-split
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheConfigDiffers
@@ -134,8 +152,10 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} has another configuration than other nodes'
-          description: "All nodes of a cluster should have the same file."
+          summary: "The nodes have different configurations."
+          description: >-
+            {{ $labels.node }} of {{ $labels.cluster }} has another configuration than other nodes.
+            All nodes of a cluster should have the same file.
           runbook_url: RUNBOOK.md#chinthe-config-differs
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheLimitNear
@@ -147,8 +167,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its connections or file descriptors'
-          description: "At the limit new clients have to wait."
+          summary: "A node is near its limit of connections or file descriptors."
+          description: >-
+            {{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its connections or file descriptors.
+            At the limit new clients have to wait.
           runbook_url: RUNBOOK.md#chinthe-limit-near
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
       - alert: ChintheProblem
@@ -162,8 +184,10 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.node }} of {{ $labels.cluster }} reports {{ $labels.kind }} for {{ $labels.subject }}'
-          description: "`chinthe status` on any node describes the problem, with the cause and the next step."
+          summary: "A node reports a problem."
+          description: >-
+            {{ $labels.node }} of {{ $labels.cluster }} reports {{ $labels.kind }} for {{ $labels.subject }}.
+            `chinthe status` on any node describes the problem, with the cause and the next step.
           runbook_url: RUNBOOK.md#chinthe-problem
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheDrainForgotten
@@ -171,8 +195,10 @@ groups:
         for: 1d
         labels: { severity: warning }
         annotations:
-          summary: '{{ or $labels.node $labels.backend }} of {{ $labels.cluster }} has been drained for a day'
-          description: "`chinthe ready` ends a drain or maint."
+          summary: "A node or backend has been drained for a day."
+          description: >-
+            {{ or $labels.node $labels.backend }} of {{ $labels.cluster }} has been drained for a day.
+            `chinthe ready` ends a drain or maint.
           runbook_url: RUNBOOK.md#chinthe-drain-forgotten
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
 
@@ -188,8 +214,10 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'no node holds {{ $labels.vip }} of {{ $labels.cluster }}'
-          description: "Its clients get no reply."
+          summary: "No node holds a VIP."
+          description: >-
+            No node holds {{ $labels.vip }} of {{ $labels.cluster }}.
+            Its clients get no reply.
           runbook_url: RUNBOOK.md#chinthe-vip-no-holder
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipTwoHolders
@@ -197,8 +225,10 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'split brain: {{ $value }} nodes hold {{ $labels.vip }} of {{ $labels.cluster }}'
-          description: "Clients reach any one of them."
+          summary: "Split brain: several nodes hold a VIP."
+          description: >-
+            Split brain: {{ $value }} nodes hold {{ $labels.vip }} of {{ $labels.cluster }}.
+            Clients reach any one of them.
           runbook_url: RUNBOOK.md#chinthe-vip-two-holders
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipUsedElsewhere
@@ -214,8 +244,10 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: 'a machine outside of {{ $labels.cluster }} uses the address of {{ $labels.vip }}'
-          description: "`chinthe status` has its MAC address. Clients may reach that machine."
+          summary: "A machine outside the cluster uses the address of a VIP."
+          description: >-
+            A machine outside of {{ $labels.cluster }} uses the address of {{ $labels.vip }}.
+            `chinthe status` has its MAC address. Clients may reach that machine.
           runbook_url: RUNBOOK.md#chinthe-vip-used-elsewhere
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipUnreachable
@@ -225,8 +257,10 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: '{{ $labels.service }} of {{ $labels.cluster }} is not reachable through {{ $labels.vip }}'
-          description: "All nodes that connect to the VIP as clients do get no connection, or the local program fails its check on all nodes that serve it."
+          summary: "A service is not reachable through its VIP."
+          description: >-
+            {{ $labels.service }} of {{ $labels.cluster }} is not reachable through {{ $labels.vip }}.
+            All nodes that connect to the VIP as clients do get no connection, or the local program fails its check on all nodes that serve it.
           runbook_url: RUNBOOK.md#chinthe-vip-unreachable
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChinthePathFails
@@ -244,8 +278,10 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: 'a path check of {{ or $labels.service $labels.vip }} fails{{ with $labels.node }} on {{ . }}{{ end }} in {{ $labels.cluster }}'
-          description: "A node could not serve clients, often because its firewall closes a port. `chinthe status` names the node and the port."
+          summary: "A path check fails."
+          description: >-
+            A path check of {{ or $labels.service $labels.vip }} fails{{ with $labels.node }} on {{ . }}{{ end }} in {{ $labels.cluster }}.
+            A node could not serve clients, often because its firewall closes a port. `chinthe status` names the node and the port.
           runbook_url: RUNBOOK.md#chinthe-path-fails
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheCheckFlapping
@@ -257,8 +293,10 @@ groups:
         for: 30s
         labels: { severity: warning }
         annotations:
-          summary: 'the check {{ $labels.check }} on {{ $labels.node }} of {{ $labels.cluster }} fails again and again'
-          description: "A VIP tracks it, and its result has changed at least three times in 10 minutes."
+          summary: "A tracked check fails again and again."
+          description: >-
+            The check {{ $labels.check }} on {{ $labels.node }} of {{ $labels.cluster }} fails again and again.
+            A VIP tracks it, and its result has changed at least three times in 10 minutes.
           runbook_url: RUNBOOK.md#chinthe-check-flapping
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipFlapping
@@ -273,8 +311,10 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: 'the holder of {{ $labels.vip }} of {{ $labels.cluster }} changes again and again'
-          description: "There were at least three takeovers within 10 minutes that no operator has caused."
+          summary: "The holder of a VIP changes again and again."
+          description: >-
+            The holder of {{ $labels.vip }} of {{ $labels.cluster }} changes again and again.
+            There were at least three takeovers within 10 minutes that no operator has caused.
           runbook_url: RUNBOOK.md#chinthe-vip-flapping
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipNoSpare
@@ -282,8 +322,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: 'no other node could take over {{ $labels.vip }} of {{ $labels.cluster }}'
-          description: "After the next failure it has no holder. `chinthe explain VIP` has the reasons."
+          summary: "No other node could take over a VIP."
+          description: >-
+            No other node could take over {{ $labels.vip }} of {{ $labels.cluster }}.
+            After the next failure it has no holder. `chinthe explain VIP` has the reasons.
           runbook_url: RUNBOOK.md#chinthe-vip-no-spare
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
 
@@ -301,8 +343,10 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: '{{ $labels.service }} of {{ $labels.cluster }} has no usable backend'
-          description: "Its clients are turned away."
+          summary: "A service has no usable backend."
+          description: >-
+            {{ $labels.service }} of {{ $labels.cluster }} has no usable backend.
+            Its clients are turned away.
           runbook_url: RUNBOOK.md#chinthe-service-empty
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceSilent
@@ -310,8 +354,10 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: 'no backend of {{ $labels.service }} of {{ $labels.cluster }} replies to its clients'
-          description: "Each backend has sent no byte to its last ten clients or more. Scanners can cause this on a service without other clients."
+          summary: "No backend of a service replies to its clients."
+          description: >-
+            No backend of {{ $labels.service }} of {{ $labels.cluster }} replies to its clients.
+            Each backend has sent no byte to its last ten clients or more. Scanners can cause this on a service without other clients.
           runbook_url: RUNBOOK.md#chinthe-service-silent
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheConnectionLimit
@@ -324,8 +370,10 @@ groups:
         for: 30s
         labels: { severity: critical }
         annotations:
-          summary: '{{ or $labels.service "the kernel" }} on {{ $labels.node }} of {{ $labels.cluster }} has reached a limit of connections'
-          description: "Further clients wait. `chinthe status` names the limit, and a client that has most of the connections."
+          summary: "A limit of connections is reached."
+          description: >-
+            {{ or $labels.service "The kernel" }} on {{ $labels.node }} of {{ $labels.cluster }} has reached a limit of connections.
+            Further clients wait. `chinthe status` names the limit, and a client that has most of the connections.
           runbook_url: RUNBOOK.md#chinthe-connection-limit
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceLimitNear
@@ -338,8 +386,10 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.service }} on {{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its `max_connections`'
-          description: "At the limit new clients have to wait."
+          summary: "A service is near its limit of connections."
+          description: >-
+            {{ $labels.service }} on {{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its `max_connections`.
+            At the limit new clients have to wait.
           runbook_url: RUNBOOK.md#chinthe-service-limit-near
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
 
@@ -353,8 +403,10 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down, or one of its addresses is'
-          description: "It fails the health checks of all nodes, or a server behind its name fails those of a node. No operator has drained it."
+          summary: "A backend is down."
+          description: >-
+            {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down, or one of its addresses is.
+            It fails the health checks of all nodes, or a server behind its name fails those of a node. No operator has drained it.
           runbook_url: RUNBOOK.md#chinthe-backend-down
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendUnreachable
@@ -366,8 +418,10 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down for {{ $labels.node }}, but not for all nodes'
-          description: "The health checks of this node have failed for five minutes, while those of another node have succeeded."
+          summary: "A backend is down for some nodes only."
+          description: >-
+            {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down for {{ $labels.node }}, but not for all nodes.
+            The health checks of this node have failed for five minutes, while those of another node have succeeded.
           runbook_url: RUNBOOK.md#chinthe-backend-unreachable
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendSilent
@@ -377,8 +431,10 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} does not reply to its clients'
-          description: "It has sent no byte to its last ten clients or more. It still gets new ones."
+          summary: "A backend does not reply to its clients."
+          description: >-
+            {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} does not reply to its clients.
+            It has sent no byte to its last ten clients or more. It still gets new ones.
           runbook_url: RUNBOOK.md#chinthe-backend-silent
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendRefuses
@@ -390,8 +446,10 @@ groups:
         for: 4m
         labels: { severity: warning }
         annotations:
-          summary: 'most connects to {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} fail'
-          description: "Its clients are tried at another backend."
+          summary: "Most connects to a backend fail."
+          description: >-
+            Most connects to {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} fail.
+            Its clients are tried at another backend.
           runbook_url: RUNBOOK.md#chinthe-backend-refuses
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendFlapping
@@ -401,8 +459,10 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} goes down again and again'
-          description: "It went down at least seven times in 15 minutes, which is more than deployments explain."
+          summary: "A backend goes down again and again."
+          description: >-
+            {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} goes down again and again.
+            It went down at least seven times in 15 minutes, which is more than deployments explain.
           runbook_url: RUNBOOK.md#chinthe-backend-flapping
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheLookupFails
@@ -410,7 +470,9 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: 'the name of {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} does not resolve'
-          description: "A node uses the last addresses that it has found, but only until its daemon restarts."
+          summary: "The name of a backend does not resolve."
+          description: >-
+            The name of {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} does not resolve.
+            A node uses the last addresses that it has found, but only until its daemon restarts.
           runbook_url: RUNBOOK.md#chinthe-lookup-fails
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}

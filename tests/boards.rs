@@ -301,6 +301,23 @@ fn every_alert_has_a_description_and_a_runbook() {
 }
 
 #[test]
+fn the_summary_of_an_alert_is_constant_and_its_description_has_the_labels() {
+    let mut summaries = BTreeSet::new();
+    for (alert, block) in alerts() {
+        let between = |start: &str, end: &str| {
+            let (_, rest) = block.split_once(start).expect("the annotation is there");
+            let (value, _) = rest.split_once(end).expect("another one follows");
+            value
+        };
+        let summary = between("summary: ", "description: ");
+        assert!(!summary.contains("{{"), "{alert}: {summary}");
+        assert!(summaries.insert(summary), "{alert}: another one's summary");
+        let description = between("description: ", "runbook_url: ");
+        assert!(description.contains("$labels."), "{alert}: {description}");
+    }
+}
+
+#[test]
 fn every_alert_fires_in_a_test() {
     for alert in alerts().keys() {
         assert!(
