@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::iter;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
@@ -45,9 +46,15 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The panels except rows.
+/// The panels except rows, also those in collapsed rows.
 fn panels(board: &Value) -> impl Iterator<Item = &Value> {
-    list(&board["panels"]).filter(|panel| panel["type"] != "row")
+    list(&board["panels"])
+        .flat_map(|panel| iter::once(panel).chain(list(&panel["panels"])))
+        .filter(|panel| panel["type"] != "row")
+}
+
+fn rows(board: &Value) -> impl Iterator<Item = &Value> {
+    list(&board["panels"]).filter(|panel| panel["type"] == "row")
 }
 
 /// Whether `.lint` has an exception for a panel, with its reason.
@@ -101,6 +108,59 @@ fn there_are_four_dashboards_with_stable_ids() {
             );
         }
     }
+}
+
+#[test]
+fn all_dashboards_together_have_at_most_60_panels_and_rows() {
+    let count: usize = boards()
+        .values()
+        .map(|board| panels(board).chain(rows(board)).count())
+        .sum();
+    assert!(count <= 60, "there are {count}");
+}
+
+#[test]
+fn each_dashboard_fits_on_one_screen_and_has_its_details_in_collapsed_rows() {
+    // A unit of Grafana's grid is 38 pixels high, and a browser has about 900 for the panels.
+    const SCREEN: u64 = 24;
+    for (file, board) in boards() {
+        assert!(rows(&board).count() > 0, "{file}: no row");
+        for row in rows(&board) {
+            assert_eq!(row["collapsed"], true, "{file}: {}", row["title"]);
+        }
+        for panel in list(&board["panels"]) {
+            let place = &panel["gridPos"];
+            let extent = place["y"].as_u64().zip(place["h"].as_u64());
+            assert!(
+                extent.is_some_and(|(y, h)| y + h <= SCREEN),
+                "{file}: {} is below the first screen",
+                panel["title"]
+            );
+        }
+    }
+}
+
+#[test]
+fn no_two_panels_have_the_same_title_or_query() {
+    let mut owners = BTreeMap::new();
+    let mut repeats = Vec::new();
+    for (file, board) in boards() {
+        for panel in panels(&board) {
+            let title = text(&panel["title"]);
+            // A query that only adds the dashboard's own variable is still the same one.
+            let queries = list(&panel["targets"]).map(|target| {
+                text(&target["expr"])
+                    .replace(", service=~\"$service\"", "")
+                    .replace(", vip=~\"$vip\"", "")
+            });
+            for key in queries.chain([title.to_owned()]) {
+                let name = format!("{file}: {title}");
+                let earlier = owners.insert(key, name.clone());
+                repeats.extend(earlier.map(|earlier| format!("{name} repeats {earlier}")));
+            }
+        }
+    }
+    assert_eq!(repeats, [""; 0]);
 }
 
 #[test]
@@ -213,7 +273,8 @@ fn every_query_selects_job_and_instance_and_uses_the_rate_interval() {
                     .filter_map(|rest| rest.split(']').next());
                 for range in ranges.filter(|range| *range != "$__rate_interval") {
                     let excepted = is_excepted("target-rate-interval-rule", title);
-                    assert!(range == "$__range" && excepted, "{file}: {title}: {range}");
+                    let is_whole = ["$__range", "$__range:$__interval"].contains(&range);
+                    assert!(is_whole && excepted, "{file}: {title}: {range}");
                 }
                 // A counter is only useful with a rate.
                 for (at, _) in query.match_indices("_total{") {

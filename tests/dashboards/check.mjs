@@ -89,7 +89,7 @@ for (const file of readdirSync(boards).filter((name) => name.endsWith('.json')))
   // `$__rate_interval` at 4 minutes while the step grows with the time range, and events between two windows are lost.
   const gapped = board.annotations.list.filter(({ expr }) => expr && !expr.includes('[$__interval:'));
   problems.push(...gapped.map(({ name }) => `${file}: ${name}: the query doesn't cover the whole step`));
-  for (const one of board.panels) {
+  for (const one of board.panels.flatMap((one) => [one, ...(one.panels ?? [])])) {
     problems.push(...panel(file, one));
     panels += 1;
   }

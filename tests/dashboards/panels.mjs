@@ -19,6 +19,9 @@ const boards = Object.fromEntries(['cluster', 'service', 'node', 'failover'].map
 const [from, to] = process.argv.slice(2).map(Number);
 const view = { from, to, step: 1, variables: { service: 'app', vip: 'vi_1' } };
 
+// Also the panels in collapsed rows.
+const panels = (board) => board.panels.flatMap((panel) => (panel.type === 'row' ? panel.panels : [panel]));
+
 const COLOURS = ['green', 'orange', 'red', 'blue', 'dark-blue', 'gray'];
 // Such as `green holds`.
 function word({ text, colour }) {
@@ -29,7 +32,7 @@ function word({ text, colour }) {
 let [checks, failures] = [0, 0];
 // `pick` takes the interesting part of what the panel shows.
 async function expect(board, type, title, pick, expected, changes = {}) {
-  const panel = boards[board].panels.find((panel) => panel.type === type && panel.title === title);
+  const panel = panels(boards[board]).find((panel) => panel.type === type && panel.title === title);
   const found = panel ? pick(await show(panel, { ...view, ...changes })) : 'no such panel';
   checks += 1;
   if (isDeepStrictEqual(found, expected)) return;
@@ -45,7 +48,7 @@ await tile('cluster', 'Backends down', 'orange 1');
 await tile('cluster', 'VIPs without a spare', 'orange 2');
 await tile('service', 'Backends up', 'green 100%');
 await tile('failover', 'Held by', 'blue ha1');
-await tile('cluster', 'Turned away', 'green 0 c/s');
+await tile('service', 'Turned away', 'green 0 c/s');
 await tile('service', 'Silent backends', 'orange 1');
 
 // The cells of these columns, in sorted rows.
@@ -62,7 +65,8 @@ await table('cluster', 'Holders now', ['vip', 'holder'], ['vi_1, ha1', 'vi_2, ha
 await table('cluster', "Each node's view of each backend", ['backend', 'ha2'], [
   'app/app1, green up', 'app/app2, green up', 'db/primary, green up', 'db/replica, blue other role', 'web/web1, red down', 'web/web2, green up',
 ]);
-await table('service', 'Backends', ['backend', 'used'], ['app1, green yes', 'app2, green yes']);
+await expect('cluster', 'table', "Each node's view of each backend", ({ columns, rows }) => word(rows[1][columns.indexOf('ha1')]), 'orange silent');
+await table('service', 'Backends', ['backend', 'state'], ['app1, green used', 'app2, orange silent']);
 
 // The states in one row. A scrape can fail on a busy machine, so only a gap at the end counts.
 const timeline = (board, title, row, expected, changes) => expect(board, 'state-timeline', title, ({ series }) => {
@@ -73,12 +77,11 @@ const timeline = (board, title, row, expected, changes) => expect(board, 'state-
 await expect('cluster', 'state-timeline', 'Holders', ({ series }) => series.map(({ name }) => name).sort(), ['vi_1', 'vi_2']);
 // A scrape can fall into a takeover.
 const holders = ({ series }) => [...new Set(series[0].bars.map(word))].filter((bar) => bar !== 'red none' && bar !== 'gap');
-await expect('cluster', 'state-timeline', 'Holders', holders, ['green ha1', 'green ha2']);
+await expect('cluster', 'state-timeline', 'Holders', holders, ['green ha1', 'blue ha2']);
 const lastHolder = ({ series }) => word(series[0].bars.at(-1));
 await expect('cluster', 'state-timeline', 'Holders', lastHolder, 'green ha1');
 await expect('cluster', 'state-timeline', 'Holders', lastHolder, 'gray no data', { to: to + 600, step: 5 });
 await timeline('service', 'Which backends are used', 'web/web1 on ha2', ['green used', 'red out'], { from: from - 3, variables: { service: 'web' } });
-await timeline('node', 'VIPs', 'vi_1 on ha3', ['blue backup', 'gap']);
 await timeline('node', 'Administrative state', 'ha2', ['green ready', 'orange drain']);
 await timeline('failover', 'State on each node', 'ha3', ['blue backup', 'gap']);
 await expect('failover', 'state-timeline', 'State on each node', ({ series }) => word(series[1].bars.at(-1)), 'orange drained');
@@ -92,16 +95,19 @@ const peaks = (pattern) => ({ series }) => Object.fromEntries(series.filter(({ n
 for (const step of [1, 2, 3, 4, 5]) {
   const changes = { step, from: from - step };
   await expect('cluster', 'state-timeline', 'Changes and problems', (shown) => Object.values(peaks(/^vi_1 taken over: (?!vacant)/)(shown)), [1, 1], changes);
-  await expect('cluster', 'state-timeline', 'Changes and problems', peaks(/web1 down|ha1/), { 'ha1 started': 1, 'web/web1 down': 1 }, changes);
+  await expect('cluster', 'state-timeline', 'Changes and problems', peaks(/web1 down|ha1|ha3 is/),
+    { 'ha1 is dead': 1, 'ha3 is dead': 1, 'ha1 started': 1, 'web/web1 down': 1 }, changes);
 }
 const above = (limit) => (shown) => Object.entries(peaks(/./)(shown)).filter(([, value]) => value > limit).map(([name]) => name);
 await expect('service', 'timeseries', 'Time to the first byte by backend', above(0.25), ['app/app2']);
 await expect('service', 'timeseries', 'Resets and endings without a reply', above(2), ['app/app2 backend_reset']);
-await expect('cluster', 'timeseries', 'New connections', ({ series }) => series.map(({ name }) => name).sort(), ['app', 'web']);
+await expect('service', 'timeseries', 'New connections', ({ series }) => series.map(({ name }) => name).sort(), ['app', 'web'], { variables: {} });
 
-// An hour later Prometheus has no data.
 for (const [name, board] of Object.entries(boards)) {
-  for (const { title } of board.panels.filter(({ type }) => type === 'stat')) {
+  // `show` throws if Prometheus refuses a query, or Grafana a transformation.
+  for (const panel of panels(board)) await show(panel, view);
+  // An hour later Prometheus has no data.
+  for (const { title } of panels(board).filter(({ type }) => type === 'stat')) {
     await expect(name, 'stat', title, ({ tiles }) => tiles.map(word).join(), 'gray no data', { from: to + 3600, to: to + 3660 });
   }
   if (process.env.CHINTHE_PICTURES) await draw(board, view, join(process.env.CHINTHE_PICTURES, `${name}.png`));

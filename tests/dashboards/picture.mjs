@@ -1,5 +1,5 @@
 // Draws a dashboard into a PNG file with Chromium. Texts, values and colours come from `grafana.mjs`; this file only places them.
-// It stacks no series, and fills no areas.
+// It stacks no series, and fills no areas. A collapsed row shows the titles of its panels.
 
 import { execFileSync } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
@@ -8,9 +8,7 @@ import { join } from 'node:path';
 import { show, theme } from './grafana.mjs';
 
 // In pixels. Grafana's grid has 24 columns.
-const [WIDTH, ROW, HEADER, AXIS] = [1440, 34, 44, 64];
-// Only the top of a dashboard is drawn, up to this row of the grid.
-const LAST_ROW = 45;
+const [WIDTH, ROW, HEADER, AXIS] = [1440, 38, 44, 64];
 // The height of a time axis.
 const TIMES = 16;
 
@@ -20,7 +18,8 @@ const STYLE = `
   h1 { margin: 12px; font-size: 18px; font-weight: 500; }
   h2 { margin: 0 0 4px; font-size: 13px; font-weight: 500; white-space: nowrap; }
   section { position: absolute; box-sizing: border-box; display: flex; flex-direction: column; padding: 6px 8px; overflow: hidden; }
-  section:not(.row) { background: ${background.primary}; border: 1px solid ${border.weak}; }
+  small { margin-left: 12px; font-size: 12px; font-weight: 400; color: ${ink.secondary}; }
+  section { background: ${background.primary}; border: 1px solid ${border.weak}; }
   .tile { flex: 1; display: grid; place-items: center; font-size: 26px; white-space: nowrap; }
   table { border-collapse: collapse; }
   th, td { padding: 4px 8px; white-space: nowrap; text-align: left; }
@@ -93,17 +92,18 @@ function graph(panel, { series }, area) {
 const DRAWINGS = { stat: tiles, table, 'state-timeline': timeline, timeseries: graph };
 
 export async function draw(board, view, file) {
-  // Drawing heatmaps and stacked bars would need the calculations of their panels.
-  const end = board.panels.find(({ type, gridPos }) => type === 'heatmap' || gridPos.y + gridPos.h > LAST_ROW)?.gridPos.y;
-  const panels = board.panels.filter(({ type, gridPos }) => gridPos.y + (type === 'row') < (end ?? Infinity));
+  const { panels } = board;
   let html = `<!doctype html><meta charset="utf-8"><style>${STYLE}</style><h1>${escape(board.title)}</h1>`;
   for (const panel of panels) {
     const { x, y, w, h } = panel.gridPos;
     const [width, height] = [(w * WIDTH) / 24 - 24, h * ROW - 40];
     const position = (time, left) => left + Math.max(0, (time - view.from) / (view.to - view.from)) * (width - left);
     const place = `left:${(x * WIDTH) / 24 + 3}px;top:${HEADER + y * ROW}px;width:${width + 18}px;height:${height + 34}px`;
-    const content = panel.type === 'row' ? '' : DRAWINGS[panel.type](panel, await show(panel, view), { width, height, position, view });
-    html += `<section class="${panel.type}" style="${place}"><h2>${escape(panel.title)}</h2>${content}</section>`;
+    const title = escape(panel.title);
+    const content = panel.type === 'row'
+      ? `<h2>› ${title} <small>${escape(panel.panels.map((one) => one.title).join(' · '))}</small></h2>`
+      : `<h2>${title}</h2>${DRAWINGS[panel.type](panel, await show(panel, view), { width, height, position, view })}`;
+    html += `<section style="${place}">${content}</section>`;
   }
   const directory = mkdtempSync(join(tmpdir(), 'chinthe-picture-'));
   writeFileSync(join(directory, 'board.html'), html);

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::fs;
 use std::io::{Read, Write};
+use std::iter;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
@@ -42,7 +43,7 @@ const CHECK: &str = "\n[[check]]\nname = \"link\"\ninterface = \"eth1\"\n";
 
 /// The values of the dashboards' variables. Job, cluster and instance are "All".
 const VARIABLES: [(&str, &str); 10] = [
-    ("$__interval", "1m"),
+    ("$__interval", "5s"),
     ("$__rate_interval", "10s"),
     ("$__range", "3m"),
     ("$job", ".+"),
@@ -478,10 +479,7 @@ fn tiles(since: Option<Instant>) -> Result<Vec<(String, String)>, Box<dyn Error>
     let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let mut tiles = BTreeSet::new();
     for (name, board) in boards()? {
-        for panel in list(&board["panels"])
-            .iter()
-            .filter(|panel| panel["type"] == "stat")
-        {
+        for panel in panels(&board).filter(|panel| panel["type"] == "stat") {
             let query = panel["targets"][0]["expr"].as_str().unwrap_or_default();
             // All scrapes can fail together if the machine that runs the test stalls.
             let scraped = since.map_or("", |_| " and on () up{job='chinthe'} == 1");
@@ -545,7 +543,7 @@ fn scrape_configuration(node: &Node) -> Result<String, Box<dyn Error>> {
 }
 
 /// All dashboards by file name.
-fn boards() -> Result<Vec<(String, Value)>, Box<dyn Error>> {
+pub(super) fn boards() -> Result<Vec<(String, Value)>, Box<dyn Error>> {
     let mut boards = Vec::new();
     for entry in fs::read_dir(root().join("dashboards"))? {
         let path = entry?.path();
@@ -560,6 +558,14 @@ fn boards() -> Result<Vec<(String, Value)>, Box<dyn Error>> {
     }
     assert!(boards.len() >= 4, "there are {} boards", boards.len());
     Ok(boards)
+}
+
+/// The rows and panels of a dashboard, also the panels in collapsed rows.
+pub(super) fn panels(board: &Value) -> impl Iterator<Item = &Value> {
+    fn children(parent: &Value) -> impl Iterator<Item = &Value> {
+        parent["panels"].as_array().into_iter().flatten()
+    }
+    children(board).flat_map(|panel| iter::once(panel).chain(children(panel)))
 }
 
 /// Replaces the variables in a query.
@@ -619,7 +625,7 @@ pub(crate) fn has_number(series: &Value) -> bool {
 fn judge(name: &str, board: &Value, began: Instant) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut queries = 0;
-    for panel in board["panels"].as_array().into_iter().flatten() {
+    for panel in panels(board) {
         let title = panel["title"].as_str().unwrap_or_default();
         for target in panel["targets"].as_array().into_iter().flatten() {
             let query = target["expr"].as_str().unwrap_or_default();
