@@ -44,7 +44,7 @@ const tile = (board, title, expected) => expect(board, 'stat', title, ({ tiles }
 await tile('cluster', 'VIPs in trouble', 'green 0');
 await tile('cluster', 'Services down', 'green 0');
 await tile('cluster', 'Nodes down', 'red 1');
-await tile('cluster', 'Backends down', 'orange 1');
+await tile('cluster', 'Backends and checks down', 'orange 1');
 await tile('cluster', 'VIPs without a spare', 'orange 2');
 await tile('service', 'Backends up', 'green 100%');
 await tile('failover', 'Held by', 'blue ha1');

@@ -362,7 +362,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
         "VIPs in trouble",
         "Services down",
         "Nodes down",
-        "Backends down",
+        "Backends and checks down",
         "Problems",
     ];
     let well = well.map(|title| format!("cluster: {title}"));

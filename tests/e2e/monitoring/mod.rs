@@ -11,6 +11,7 @@ mod page;
 mod problems;
 mod prometheus;
 mod public_dashboards;
+mod tiles;
 mod traces;
 
 use crate::support::harness::Test;
@@ -24,6 +25,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     incidents::TESTS,
     page::TESTS,
     large_page::TESTS,
+    tiles::TESTS,
     traces::TESTS,
     logs::TESTS,
     control_loop::TESTS,
