@@ -17,35 +17,63 @@ use std::time::Duration;
 
 use chinthe_core::Tracked;
 
+#[path = "resolve/admin.rs"]
 mod admin;
+#[path = "resolve/backends.rs"]
 mod backends;
 mod changes;
+#[path = "resolve/checks.rs"]
 mod checks;
+#[path = "documentation/text.rs"]
 mod documentation;
+#[path = "errors/failure.rs"]
 mod failure;
+#[path = "file/reader.rs"]
 mod file;
+#[path = "host/files.rs"]
 pub mod files;
+#[path = "resolve/health_check.rs"]
 mod health_check;
+#[path = "host/identity.rs"]
 pub mod identity;
+#[path = "host/interfaces.rs"]
 pub mod interfaces;
+#[path = "resolve/lints.rs"]
 mod lints;
+#[path = "host/load.rs"]
 mod load;
 pub mod options;
+#[path = "model/pattern.rs"]
 mod pattern;
+#[path = "model/ports.rs"]
 mod ports;
+#[path = "errors/report.rs"]
 mod report;
+#[path = "resolve/config.rs"]
 mod resolve;
+#[path = "resolve/routes.rs"]
 mod routes;
+#[path = "documentation/schema.rs"]
 mod schema;
+#[path = "host/secret.rs"]
 pub mod secret;
+#[path = "resolve/services.rs"]
 mod services;
+#[path = "resolve/shared_ports.rs"]
 mod shared_ports;
+#[path = "resolve/spreading.rs"]
 mod spreading;
+#[path = "resolve/steps.rs"]
 mod steps;
+#[path = "file/syntax.rs"]
 mod syntax;
+#[path = "file/values.rs"]
 mod values;
+#[path = "resolve/vips.rs"]
 mod vips;
+#[path = "resolve/vrrp.rs"]
 mod vrrp;
+#[path = "model/words.rs"]
 mod words;
 
 pub use admin::{Access, Admin, NodePort};
