@@ -10,18 +10,28 @@
 //! To convert a keyword of haproxy.cfg, give it a row in `haproxy/keywords.rs`. A line that
 //! protects something and can't be converted disables its service ([`Severity::Decide`]).
 
+#[path = "merge/cluster.rs"]
 mod cluster;
 mod haproxy;
+#[path = "input/host.rs"]
 mod host;
 mod keepalived;
+#[path = "input/line.rs"]
 mod line;
+#[path = "model/options.rs"]
 mod options;
+#[path = "input/patterns.rs"]
 mod patterns;
+#[path = "input/report.rs"]
 mod report;
+#[path = "model/services.rs"]
 mod services;
 mod toml_text;
+#[path = "model/value.rs"]
 mod value;
+#[path = "merge/vips.rs"]
 mod vips;
+#[path = "input/words.rs"]
 mod words;
 
 use thiserror::Error;
