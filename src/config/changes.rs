@@ -9,9 +9,8 @@ use std::fmt::Write as _;
 
 use sha2::{Digest, Sha256};
 
-use super::file::{Entry, Section, Value, default_scalar};
-use super::options::{self as key, AppliedBy, Kind, SETTINGS, Setting};
-use super::{Config, Identity};
+use crate::model::{Config, Identity, ValueKey, Values};
+use crate::options::{self as key, AppliedBy, Kind, SETTINGS};
 
 /// Options that may differ between nodes, and are not part of the digest. Two nodes on one host
 /// need their own `listen` and `socket`.
@@ -22,126 +21,7 @@ const NODE_SPECIFIC: [&str; 4] = [
     key::ADMIN_SOCKET.setting.path,
 ];
 
-/// The options of a file that differ from their defaults, as text.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Values(BTreeMap<Key, String>);
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
-    path: &'static str,
-    /// The names of the tables around the option: `vi_1`, `myweb/web1`. Empty for tables that exist
-    /// once.
-    owner: String,
-    /// The node in an option with a value per node, the address in a VIP's addresses. Otherwise
-    /// empty.
-    part: String,
-}
-
 impl Values {
-    /// Collects the options of the whole file.
-    pub(super) fn of(file: &Section) -> Self {
-        let mut values = Self::default();
-        values.add_section(file, "");
-        values
-    }
-
-    fn add_section(&mut self, section: &Section, owner: &str) {
-        // The options that a `[[check]]` shares with `service.check` count as one. A service may
-        // have the same name.
-        let is_check = section
-            .entries
-            .iter()
-            .any(|entry| entry.setting == key::CHECK_NAME.setting);
-        let (shared, own): (Vec<_>, Vec<_>) = section
-            .entries
-            .iter()
-            .partition(|entry| is_check && entry.setting.table() != key::CHECK.setting.path);
-        if !shared.is_empty() {
-            self.add(
-                key::CHECK_COMMAND.setting,
-                owner,
-                "server",
-                shared.into_iter().map(line).collect(),
-            );
-        }
-        for entry in own {
-            let setting = entry.setting;
-            let default = default_scalar(setting);
-            match &entry.value {
-                Value::Section(inner) if matches!(setting.kind, Kind::Override(_)) => {
-                    // These values replace others of the same file. So one that equals the default
-                    // counts, too.
-                    self.add(setting, owner, "", inner.entries.iter().map(line).collect());
-                }
-                Value::Section(inner) => self.add_section(inner, owner),
-                Value::Sections(_) if setting.kind == Kind::Rows => {
-                    self.add(setting, owner, "", text(&entry.value));
-                }
-                Value::Sections(sections) => {
-                    for inner in sections {
-                        let name = inner
-                            .entries
-                            .iter()
-                            .find(|entry| entry.setting.key() == "name");
-                        let name = name.map(|entry| text(&entry.value)).unwrap_or_default();
-                        let owner = if owner.is_empty() {
-                            name
-                        } else {
-                            format!("{owner}/{name}")
-                        };
-                        self.add_section(inner, &owner);
-                    }
-                }
-                Value::Nodes { all, nodes } => {
-                    if let Some(all) = all.as_ref().filter(|all| Some(*all) != default.as_ref()) {
-                        self.add(setting, owner, "", all.to_string());
-                    }
-                    for (node, value) in nodes {
-                        self.add(setting, owner, &node.value, value.value.to_string());
-                    }
-                }
-                Value::Scalar(value) if Some(value) == default.as_ref() => {}
-                Value::Scalar(_) | Value::List(_) => {
-                    self.add(setting, owner, "", text(&entry.value));
-                }
-            }
-        }
-    }
-
-    fn add(&mut self, setting: &'static Setting, owner: &str, part: &str, text: String) {
-        if setting == key::VIP_ADDRESS.setting || setting == key::VIP_ADDRESSES.setting {
-            // One concept with two spellings.
-            for address in text.lines() {
-                let (ip, prefix) = address.split_once('/').unwrap_or((address, ""));
-                let key = Key {
-                    path: key::VIP_ADDRESS.setting.path,
-                    owner: owner.into(),
-                    part: ip.into(),
-                };
-                self.0.insert(key, prefix.to_owned());
-            }
-            return;
-        }
-        self.0.insert(
-            Key {
-                path: setting.path,
-                owner: owner.into(),
-                part: part.into(),
-            },
-            text,
-        );
-    }
-
-    /// One line per option. Text is escaped, so that no value can look like another line.
-    fn lines(&self) -> String {
-        let mut out = String::new();
-        for (Key { path, owner, part }, value) in &self.0 {
-            writeln!(out, "{path} {owner:?} {part:?} {value:?}")
-                .expect("writing to a String can't fail");
-        }
-        out
-    }
-
     fn without_node_specific(&self) -> Self {
         let mut values = self.clone();
         values.0.retain(|key, _| !NODE_SPECIFIC.contains(&key.path));
@@ -150,7 +30,7 @@ impl Values {
 
     /// The names of the tables `table`: of all VIPs, all services, …
     fn names(&self, table: &str) -> BTreeSet<&str> {
-        let is_name = |key: &&Key| key.path.strip_prefix(table) == Some(".name");
+        let is_name = |key: &&ValueKey| key.path.strip_prefix(table) == Some(".name");
         self.0
             .keys()
             .filter(is_name)
@@ -159,7 +39,7 @@ impl Values {
     }
 
     /// The values of an option that apply to this node, where the option can have a value per node.
-    fn own(&self, option: &Key, me: &Identity) -> Vec<(&str, &str)> {
+    fn own(&self, option: &ValueKey, me: &Identity) -> Vec<(&str, &str)> {
         let of_option = self
             .0
             .iter()
@@ -177,21 +57,29 @@ impl Values {
     }
 }
 
-/// An option with its key, as a part of a text with several options.
-fn line(entry: &Entry) -> String {
-    format!("{} {:?}\n", entry.setting.key(), text(&entry.value))
-}
+impl ValueKey {
+    /// The path of the innermost table around the option: `cluster`, `vip`, `service`,
+    /// `service.backend`. The owner of a backend's option is `SERVICE/BACKEND`, so the number of
+    /// names is the depth of the table.
+    fn table(&self) -> &'static str {
+        let depth = self.owner.split('/').count();
+        let end = self
+            .path
+            .match_indices('.')
+            .nth(depth - 1)
+            .map_or(self.path.len(), |(at, _)| at);
+        &self.path[..end]
+    }
 
-/// A value as text, with one line per item of a list.
-fn text(value: &Value) -> String {
-    match value {
-        Value::Scalar(value) => value.to_string(),
-        Value::List(list) => {
-            let texts: Vec<String> = list.iter().map(|item| item.value.to_string()).collect();
-            texts.join("\n")
+    fn needs_restart(&self, before: &Values, after: &Values, me: &Identity) -> bool {
+        let setting = SETTINGS.iter().find(|setting| setting.path == self.path);
+        match setting.map(|setting| (setting.change, setting.kind)) {
+            Some((AppliedBy::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
+                before.own(self, me) != after.own(self, me)
+            }
+            Some((change, _)) => change == AppliedBy::Restart,
+            None => false,
         }
-        Value::Sections(rows) => rows.iter().map(|row| Values::of(row).lines()).collect(),
-        Value::Section(_) | Value::Nodes { .. } => String::new(),
     }
 }
 
@@ -307,32 +195,6 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
     found.needs_restart.dedup();
     found.changed.dedup();
     found
-}
-
-impl Key {
-    /// The path of the innermost table around the option: `cluster`, `vip`, `service`,
-    /// `service.backend`. The owner of a backend's option is `SERVICE/BACKEND`, so the number of
-    /// names is the depth of the table.
-    fn table(&self) -> &'static str {
-        let depth = self.owner.split('/').count();
-        let end = self
-            .path
-            .match_indices('.')
-            .nth(depth - 1)
-            .map_or(self.path.len(), |(at, _)| at);
-        &self.path[..end]
-    }
-
-    fn needs_restart(&self, before: &Values, after: &Values, me: &Identity) -> bool {
-        let setting = SETTINGS.iter().find(|setting| setting.path == self.path);
-        match setting.map(|setting| (setting.change, setting.kind)) {
-            Some((AppliedBy::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
-                before.own(self, me) != after.own(self, me)
-            }
-            Some((change, _)) => change == AppliedBy::Restart,
-            None => false,
-        }
-    }
 }
 
 #[cfg(test)]

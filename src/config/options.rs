@@ -9,19 +9,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use chinthe_core::timing::{LONGEST_HANG_TIMEOUT, SHORTEST_HANG_TIMEOUT};
-
-use chinthe_core::{Placement, ProbeMethod};
+use chinthe_core::{Balance, Placement, ProbeMethod, ProxyHeader};
 use ipnet::IpNet;
 
-use super::ports::Ports;
-use super::routes::Destination;
-use super::words::{
-    Active, Announce, CheckHeader, CheckType, Facility, MysqlLogin, OpenConnections, PassesOn,
-    QuorumKind, SpreadBy, VrrpMode, Word,
-};
-use super::{
-    Access, Balance, ConnectionLog, Detail, Endpoint, Family, Forward, PerNode, ProxyHeader,
-    Transport, VipAddress,
+use crate::model::{
+    Access, Active, Announce, CheckHeader, CheckType, ConnectionLog, Destination, Detail, Endpoint,
+    Facility, Family, Forward, MAX_NODES, MysqlLogin, OpenConnections, PassesOn, PerNode, Ports,
+    QuorumKind, SpreadBy, Transport, VipAddress, VrrpMode, Word,
 };
 
 /// An option with the type of its value: `Option` if it has no default, `Vec` for a list.
@@ -197,7 +191,7 @@ impl Setting {
 
     /// The options that the table `path` accepts: its own, and those that it shares with another
     /// table.
-    pub(super) fn accepted_in(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
+    pub(crate) fn accepted_in(path: &str) -> impl Iterator<Item = &'static Setting> + use<'_> {
         Self::below(path).chain(shared_with(path))
     }
 }
@@ -271,10 +265,13 @@ macro_rules! settings {
         /// Every option, in the order of the example file.
         pub static SETTINGS: &[&Setting] = &[$($name.setting),*];
 
-        #[test]
-        fn the_type_of_each_key_holds_the_values_of_its_kind() {
-            $(super::file::tests::check_type($name);)*
+        /// Calls a generic function with each key.
+        #[cfg(test)]
+        macro_rules! for_each_key {
+            ($function:ident) => { $($function($crate::options::$name);)* };
         }
+        #[cfg(test)]
+        pub(crate) use for_each_key;
     };
 }
 
@@ -293,7 +290,7 @@ settings! {
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,
         "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder (split brain). majority: only with the grants of more than half of the nodes in `[cluster.nodes]`; the smaller side has no holder.";
-    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, super::MAX_NODES as i64), Commented("3"), Reload,
+    CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, MAX_NODES as i64), Commented("3"), Reload,
         "Not needed. With `quorum = \"majority\"` it has to be the number of nodes in `[cluster.nodes]`.";
     CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";

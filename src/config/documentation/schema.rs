@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::options::{Absent, Kind, NEVER, Setting};
+use crate::options::{Absent, Kind, NEVER, Setting};
 
 /// The schema of the whole file, in draft 7: the latest one that the usual editors read.
 pub fn schema() -> Value {

@@ -1,8 +1,8 @@
 //! Documentation made from the table of options: `config/example.toml` and the reference in
 //! `config/guide/reference.md`.
 
-use super::options::{Absent, AppliedBy, Kind, SETTINGS, Setting};
-use super::values::expects;
+use crate::file::expects;
+use crate::options::{Absent, AppliedBy, Kind, SETTINGS, Setting};
 
 /// The width of comments in characters.
 const WIDTH: usize = 100;

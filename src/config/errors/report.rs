@@ -3,7 +3,7 @@
 use std::fmt::{self, Display, Write as _};
 use std::ops::Range;
 
-use super::{ErrorReport, Failure};
+use super::failure::{ErrorReport, Failure};
 
 /// The longest quote of the file's text in a message, in characters.
 const LONGEST_QUOTE: usize = 60;
@@ -53,7 +53,7 @@ pub struct Problems {
 
 impl Problems {
     /// The only mistake of a file that can't be parsed at all.
-    pub(super) fn one(file: &str, line: usize, column: usize, message: &str, hint: &str) -> Self {
+    pub(crate) fn one(file: &str, line: usize, column: usize, message: &str, hint: &str) -> Self {
         let problem = Problem {
             line,
             column,
@@ -103,11 +103,11 @@ pub fn warnings(file: &str, lints: &[Lint]) -> String {
 
 /// Collects mistakes and warnings by their byte offset in the text.
 #[derive(Debug)]
-pub(super) struct Findings<'t> {
+pub(crate) struct Findings<'t> {
     text: &'t str,
     /// The offset of each line's start, for a binary search.
     lines: Vec<usize>,
-    problems: Vec<(usize, Kind, Problem)>,
+    problems: Vec<(usize, MistakeKind, Problem)>,
     lints: Vec<Lint>,
     /// After this offset only syntax errors are reliable.
     lost_at: usize,
@@ -115,7 +115,7 @@ pub(super) struct Findings<'t> {
 
 /// The kind of a mistake. Some kinds are left out if the file also has syntax errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(crate) enum MistakeKind {
     /// Invalid TOML.
     Syntax,
     /// A wrong value.
@@ -125,7 +125,7 @@ pub(super) enum Kind {
 }
 
 impl<'t> Findings<'t> {
-    pub(super) fn new(text: &'t str) -> Self {
+    pub(crate) fn new(text: &'t str) -> Self {
         let lines = std::iter::once(0)
             .chain(text.match_indices('\n').map(|(at, _)| at + 1))
             .collect();
@@ -139,14 +139,14 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a wrong value at `span`.
-    pub(super) fn problem(
+    pub(crate) fn problem(
         &mut self,
         span: &Range<usize>,
         message: impl Display,
         hint: impl Display,
     ) {
         self.add(
-            Kind::Value,
+            MistakeKind::Value,
             span,
             message.to_string(),
             Some(hint.to_string()),
@@ -154,14 +154,14 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a missing option.
-    pub(super) fn absence(
+    pub(crate) fn absence(
         &mut self,
         span: &Range<usize>,
         message: impl Display,
         hint: impl Display,
     ) {
         self.add(
-            Kind::Absence,
+            MistakeKind::Absence,
             span,
             message.to_string(),
             Some(hint.to_string()),
@@ -169,12 +169,12 @@ impl<'t> Findings<'t> {
     }
 
     /// After `offset` only syntax errors will be reported.
-    pub(super) fn lost_at(&mut self, offset: usize) {
+    pub(crate) fn lost_at(&mut self, offset: usize) {
         self.lost_at = self.lost_at.min(offset);
     }
 
     /// Records a warning at `span`.
-    pub(super) fn lint(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
+    pub(crate) fn lint(&mut self, span: &Range<usize>, message: impl Display, hint: impl Display) {
         let (line, column) = self.position(span.start);
         self.lints.push(Lint {
             line,
@@ -185,17 +185,17 @@ impl<'t> Findings<'t> {
     }
 
     /// Whether there is any mistake.
-    pub(super) fn any(&self) -> bool {
+    pub(crate) fn any(&self) -> bool {
         !self.problems.is_empty()
     }
 
     /// The line that holds `offset`, counted from 1.
-    pub(super) fn line(&self, offset: usize) -> usize {
+    pub(crate) fn line(&self, offset: usize) -> usize {
         self.lines.partition_point(|&start| start <= offset)
     }
 
     /// The text of the line that holds `offset`.
-    pub(super) fn line_text(&self, offset: usize) -> &'t str {
+    pub(crate) fn line_text(&self, offset: usize) -> &'t str {
         let line = self.line(offset);
         self.text[self.lines[line - 1]..]
             .lines()
@@ -205,7 +205,7 @@ impl<'t> Findings<'t> {
 
     /// Returns the warnings, or all mistakes in the file's order. Mistakes that a syntax error may
     /// have caused are left out.
-    pub(super) fn finish(mut self, file: &str) -> Result<Vec<Lint>, Problems> {
+    pub(crate) fn finish(mut self, file: &str) -> Result<Vec<Lint>, Problems> {
         self.lints.sort();
         self.lints.dedup();
         if self.problems.is_empty() {
@@ -215,16 +215,16 @@ impl<'t> Findings<'t> {
         let broken: Vec<usize> = self
             .problems
             .iter()
-            .filter(|p| p.1 == Kind::Syntax)
+            .filter(|p| p.1 == MistakeKind::Syntax)
             .map(|p| p.2.line)
             .collect();
         if !broken.is_empty() {
             self.problems.retain(|(start, kind, problem)| match kind {
-                Kind::Syntax => true,
-                Kind::Value => {
+                MistakeKind::Syntax => true,
+                MistakeKind::Value => {
                     *start < self.lost_at && broken.binary_search(&problem.line).is_err()
                 }
-                Kind::Absence => false,
+                MistakeKind::Absence => false,
             });
         }
         // A stable sort: mistakes at the same place stay in the order of the table of options.
@@ -243,9 +243,9 @@ impl<'t> Findings<'t> {
     }
 
     /// Records a mistake, with or without a hint.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
-        kind: Kind,
+        kind: MistakeKind,
         span: &Range<usize>,
         message: String,
         hint: Option<String>,
@@ -276,7 +276,7 @@ impl<'t> Findings<'t> {
 }
 
 /// Quotes the file's text in a message: in backquotes, shortened, without control characters.
-pub(super) fn shown(text: &str) -> String {
+pub(crate) fn shown(text: &str) -> String {
     let mut out = String::from("`");
     for (count, c) in text.chars().enumerate() {
         if count == LONGEST_QUOTE {

@@ -4,64 +4,20 @@
 //! each option that the file sets correctly or that has a default. An option with a wrong value is
 //! missing in it.
 
-use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
-use std::path::PathBuf;
-use std::time::Duration;
 
-use ipnet::IpNet;
 use toml::Spanned;
 use toml::de::{DeArray, DeString, DeTable, DeValue};
 
-use super::options::{Absent, Key, Kind, REMOVED, Setting, Table, Tables};
-use super::ports::Ports;
-use super::report::{self, Findings, did_you_mean, shown};
-use super::values::{self, Scalar};
-use super::{Endpoint, Failure, MAX_RANGE_PORTS, PerNode, VipAddress, syntax};
-
-/// A value with its position in the text, in bytes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct At<T> {
-    pub(super) value: T,
-    pub(super) span: Range<usize>,
-}
-
-/// Values by node name.
-pub(super) type ByNode<T> = Vec<(At<String>, At<T>)>;
-
-/// One table of the file.
-#[derive(Debug)]
-pub(super) struct Section {
-    /// The position of the table's header.
-    pub(super) span: Range<usize>,
-    pub(super) entries: Vec<Entry>,
-    /// The paths of the options that the file sets, correctly or not.
-    mentioned: Vec<&'static str>,
-}
-
-/// One option of a table.
-#[derive(Debug)]
-pub(super) struct Entry {
-    pub(super) setting: &'static Setting,
-    /// The position of the value, or of the table's header for a default.
-    span: Range<usize>,
-    pub(super) value: Value,
-}
-
-#[derive(Debug)]
-pub(super) enum Value {
-    Scalar(Scalar),
-    List(Vec<At<Scalar>>),
-    Nodes {
-        all: Option<Scalar>,
-        nodes: ByNode<Scalar>,
-    },
-    Section(Section),
-    Sections(Vec<Section>),
-}
+use super::section::{At, ByNode, Entry, Section, Value};
+use super::syntax;
+use super::values::{self, Scalar, default_scalar};
+use crate::errors::{Failure, Findings, MistakeKind, did_you_mean, shown};
+use crate::model::MAX_RANGE_PORTS;
+use crate::options::{Absent, Kind, REMOVED, SETTINGS, Setting};
 
 /// Reads the whole text and records every mistake in `findings`.
-pub(super) fn read(text: &str, findings: &mut Findings<'_>) -> Section {
+pub(crate) fn read(text: &str, findings: &mut Findings<'_>) -> Section {
     let (table, errors) = DeTable::parse_recoverable(text);
     syntax::note(&errors, findings);
     Reader {
@@ -84,214 +40,6 @@ pub fn accepts(setting: &'static Setting, value: &str) -> bool {
     .value(setting, &value)
     .is_some()
         && !findings.any()
-}
-
-impl Section {
-    /// The value of `key`, from the file or by default. A wrong value counts as missing.
-    pub(super) fn get<T: FromValue>(&self, key: Key<T>) -> T {
-        T::from_value(self.value(key.setting), key.setting)
-    }
-
-    /// Whether `key` has its default value, also if the file sets it.
-    pub(super) fn is_default<T: FromValue + PartialEq>(&self, key: Key<T>) -> bool {
-        self.get(key) == T::from_value(None, key.setting)
-    }
-
-    /// The single value of `key` with its position, unless it is missing or wrong.
-    pub(super) fn get_at<T: FromValue>(&self, key: Key<T>) -> Option<At<T::Item>> {
-        let Value::Scalar(scalar) = self.value(key.setting)? else {
-            return None;
-        };
-        Some(At {
-            value: FromScalar::from_scalar(scalar)?,
-            span: self.span_of(key),
-        })
-    }
-
-    /// The items of a list with their positions, without wrong ones.
-    pub(super) fn list_at<T: FromScalar>(&self, key: Key<Vec<T>>) -> Vec<At<T>> {
-        let Some(Value::List(list)) = self.value(key.setting) else {
-            return Vec::new();
-        };
-        list.iter().filter_map(At::read).collect()
-    }
-
-    /// The values for named nodes with their positions.
-    pub(super) fn nodes_at<T: FromScalar>(&self, key: Key<PerNode<T>>) -> ByNode<T> {
-        let Some(Value::Nodes { nodes, .. }) = self.value(key.setting) else {
-            return Vec::new();
-        };
-        nodes
-            .iter()
-            .filter_map(|(name, at)| Some((name.clone(), at.read()?)))
-            .collect()
-    }
-
-    /// The table `key`. A missing or wrong one has no entries.
-    pub(super) fn section(&self, key: Key<Table>) -> &Section {
-        static EMPTY: Section = Section::new(0..0);
-        match self.value(key.setting) {
-            Some(Value::Section(section)) => section,
-            _ => &EMPTY,
-        }
-    }
-
-    /// The tables `key`.
-    pub(super) fn sections(&self, key: Key<Tables>) -> &[Section] {
-        match self.value(key.setting) {
-            Some(Value::Sections(sections)) => sections,
-            _ => &[],
-        }
-    }
-
-    /// Whether `key` has a value, from the file or by default.
-    pub(super) fn has(&self, key: impl Into<&'static Setting>) -> bool {
-        self.entry(key.into()).is_some()
-    }
-
-    /// The position of the value of `key`, or of the table's header if the file doesn't set it.
-    pub(super) fn span_of(&self, key: impl Into<&'static Setting>) -> Range<usize> {
-        self.entry(key.into())
-            .map_or(&self.span, |entry| &entry.span)
-            .clone()
-    }
-
-    /// Whether the file sets `key`, correctly or not.
-    pub(super) fn mentions(&self, key: impl Into<&'static Setting>) -> bool {
-        self.mentioned.contains(&key.into().path)
-    }
-
-    const fn new(span: Range<usize>) -> Self {
-        Self {
-            span,
-            entries: Vec::new(),
-            mentioned: Vec::new(),
-        }
-    }
-
-    fn value(&self, setting: &Setting) -> Option<&Value> {
-        self.entry(setting).map(|entry| &entry.value)
-    }
-
-    fn entry(&self, setting: &Setting) -> Option<&Entry> {
-        // A `[[check]]` also has options of `service.check`.
-        let is_own = |entry: &Entry| {
-            entry.setting.table().ends_with(setting.table())
-                || setting.table().ends_with(entry.setting.table())
-        };
-        debug_assert!(
-            self.entries.first().is_none_or(is_own),
-            "`{}` is in another table",
-            setting.path
-        );
-        self.entries
-            .iter()
-            .find(|entry| entry.setting.path == setting.path)
-    }
-}
-
-impl At<Scalar> {
-    fn read<T: FromScalar>(&self) -> Option<At<T>> {
-        Some(At {
-            value: T::from_scalar(&self.value)?,
-            span: self.span.clone(),
-        })
-    }
-}
-
-/// The type of a [`Key`].
-pub(super) trait FromValue: Clone {
-    /// The type of a single value.
-    type Item: FromScalar;
-
-    fn from_value(value: Option<&Value>, setting: &Setting) -> Self;
-}
-
-impl<T: FromScalar> FromValue for T {
-    type Item = T;
-
-    fn from_value(value: Option<&Value>, setting: &Setting) -> T {
-        // The mistake is recorded, so the file will be refused. With the table's sample, the search
-        // for more mistakes goes on.
-        let sample = || T::from_scalar(&parse_scalar(setting.kind, &setting.sample())?);
-        Option::from_value(value, setting)
-            .or_else(sample)
-            .expect("a test checks the types in the table")
-    }
-}
-
-impl<T: FromScalar> FromValue for Option<T> {
-    type Item = T;
-
-    fn from_value(value: Option<&Value>, _: &Setting) -> Self {
-        let Some(Value::Scalar(scalar)) = value else {
-            return None;
-        };
-        T::from_scalar(scalar)
-    }
-}
-
-impl<T: FromScalar> FromValue for Vec<T> {
-    type Item = T;
-
-    fn from_value(value: Option<&Value>, _: &Setting) -> Self {
-        let Some(Value::List(list)) = value else {
-            return Vec::new();
-        };
-        list.iter()
-            .filter_map(|at| T::from_scalar(&at.value))
-            .collect()
-    }
-}
-
-impl<T: FromScalar> FromValue for PerNode<T> {
-    type Item = T;
-
-    fn from_value(value: Option<&Value>, _: &Setting) -> Self {
-        let Some(Value::Nodes { all, nodes }) = value else {
-            return Self {
-                default: None,
-                nodes: [].into(),
-            };
-        };
-        let nodes = nodes
-            .iter()
-            .filter_map(|(name, at)| Some((name.value.clone(), at.read()?.value)));
-        Self {
-            default: all.as_ref().and_then(T::from_scalar),
-            nodes: nodes.collect(),
-        }
-    }
-}
-
-/// A type that a [`Scalar`] can contain.
-pub(super) trait FromScalar: Clone {
-    fn from_scalar(scalar: &Scalar) -> Option<Self>;
-}
-
-macro_rules! from_scalar {
-    ($($pattern:pat => $value:expr, for $($type:ty),*;)*) => {
-        $($(impl FromScalar for $type {
-            fn from_scalar(scalar: &Scalar) -> Option<Self> {
-                if let $pattern = scalar { $value } else { None }
-            }
-        })*)*
-    };
-}
-
-from_scalar! {
-    Scalar::Text(text) => Some(text.clone()), for String;
-    Scalar::Text(text) => (!text.is_empty()).then(|| text.into()), for PathBuf;
-    Scalar::Whole(number) => Self::try_from(*number).ok(), for u8, u16, u32, u64, usize, i16;
-    Scalar::Flag(flag) => Some(*flag), for bool;
-    Scalar::Time(duration) => Some(*duration), for Duration;
-    Scalar::Ip(ip) => Some(*ip), for IpAddr;
-    Scalar::Vip(address) => Some(*address), for VipAddress;
-    Scalar::Network(network) => Some(*network), for IpNet;
-    Scalar::Destination(to) => Some(*to), for super::routes::Destination;
-    Scalar::Socket(address) => *address, for SocketAddr;
-    Scalar::Ports(ports) => Some(*ports), for Ports;
-    Scalar::Endpoint(endpoint) => Some(endpoint.clone()), for Endpoint;
 }
 
 struct Reader<'f, 't> {
@@ -508,7 +256,7 @@ impl Reader<'_, '_> {
     fn invalid(&mut self, setting: &Setting, span: &Range<usize>, failure: Failure) {
         let Failure { message, hint } = failure;
         let message = format!("`{}`: {message}", setting.path);
-        self.findings.add(report::Kind::Value, span, message, hint);
+        self.findings.add(MistakeKind::Value, span, message, hint);
     }
 
     fn unknown_key(&mut self, path: &str, key: &Spanned<DeString<'_>>) {
@@ -520,7 +268,7 @@ impl Reader<'_, '_> {
                 .lint(&key.span(), message, format!("delete the line: {instead}"));
         }
         let known = || Setting::accepted_in(path).map(Setting::key);
-        let mut elsewhere = crate::options::SETTINGS
+        let mut elsewhere = SETTINGS
             .iter()
             .filter(|setting| setting.key() == key.get_ref());
         let only_table = elsewhere
@@ -574,7 +322,7 @@ impl Reader<'_, '_> {
             (_, Absent::Required(_)) => {
                 let message = format!("missing `{}` in `{path}`", setting.key());
                 self.findings.add(
-                    report::Kind::Absence,
+                    MistakeKind::Absence,
                     &section.span,
                     message,
                     example(setting),
@@ -599,20 +347,6 @@ impl Reader<'_, '_> {
     }
 }
 
-/// Reads a value of the table of options.
-fn parse_scalar(kind: Kind, text: &str) -> Option<Scalar> {
-    values::scalar(kind, DeValue::parse(text).ok()?.get_ref()).ok()
-}
-
-/// The default of an option, for all nodes if it has a value per node. A test checks that every
-/// default can be read.
-pub(super) fn default_scalar(setting: &Setting) -> Option<Scalar> {
-    match (setting.absent, setting.kind) {
-        (Absent::Default(text), Kind::PerNode(&kind) | kind) => parse_scalar(kind, text),
-        (Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_), _) => None,
-    }
-}
-
 fn example(setting: &Setting) -> Option<String> {
     let sample = setting.sample();
     match setting.kind {
@@ -623,64 +357,5 @@ fn example(setting: &Setting) -> Option<String> {
             sample.lines().next().unwrap_or_default()
         )),
         _ => Some(format!("for example `{} = {sample}`", setting.key())),
-    }
-}
-
-#[cfg(test)]
-pub(super) mod tests {
-    use super::*;
-
-    /// The type of any key, tables included.
-    pub(crate) trait KeyType: Clone {
-        fn holds(kind: Kind, sample: &str) -> bool;
-    }
-
-    impl KeyType for Table {
-        fn holds(kind: Kind, _: &str) -> bool {
-            matches!(kind, Kind::Table | Kind::Inline | Kind::Override(_))
-        }
-    }
-
-    impl KeyType for Tables {
-        fn holds(kind: Kind, _: &str) -> bool {
-            matches!(kind, Kind::Tables | Kind::Rows)
-        }
-    }
-
-    impl<T: FromValue> KeyType for T {
-        fn holds(kind: Kind, sample: &str) -> bool {
-            let (shape, kind) = match kind {
-                Kind::List(item) | Kind::NonEmpty(item) => ("Vec<", *item),
-                Kind::PerNode(item) | Kind::ByNode(item) => ("PerNode<", *item),
-                single => ("", single),
-            };
-            let has_shape = |name| std::any::type_name::<T>().contains(name) == (name == shape);
-            let values = match kind {
-                Kind::Integer(least, most) => vec![Scalar::Whole(least), Scalar::Whole(most)],
-                Kind::Word(words, _) => words
-                    .iter()
-                    .map(|word| Scalar::Text((*word).into()))
-                    .collect(),
-                _ => {
-                    let first = sample
-                        .split('"')
-                        .nth(1)
-                        .map_or(sample.into(), |text| format!("{text:?}"));
-                    vec![parse_scalar(kind, &first).expect("the sample is valid")]
-                }
-            };
-            ["Vec<", "PerNode<"].into_iter().all(has_shape)
-                && values
-                    .iter()
-                    .all(|value| T::Item::from_scalar(value).is_some())
-        }
-    }
-
-    pub(crate) fn check_type<T: KeyType>(key: Key<T>) {
-        assert!(
-            T::holds(key.setting.kind, &key.setting.sample()),
-            "{}",
-            key.setting.path
-        );
     }
 }

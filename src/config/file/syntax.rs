@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use toml::de::Error;
 
-use super::report::{Findings, Kind};
+use crate::errors::{Findings, MistakeKind};
 
 /// Records the parser's errors. Only the first one of each line is useful; the others follow from
 /// it.
@@ -22,7 +22,7 @@ pub(super) fn note(errors: &[Error], findings: &mut Findings<'_>) {
         let first = errors[0].0.clone();
         findings.lost_at(first.start);
         findings.add(
-            Kind::Syntax,
+            MistakeKind::Syntax,
             &first,
             (*message).to_owned(),
             Some("close the bracket that was opened before this place".into()),
@@ -37,7 +37,7 @@ pub(super) fn note(errors: &[Error], findings: &mut Findings<'_>) {
             let hint = hint(findings.line_text(span.start), message);
             // The hint says more about unquoted text than this part of the message.
             let message = message.trim_end_matches(", expected literal string");
-            findings.add(Kind::Syntax, &span, message.to_owned(), hint);
+            findings.add(MistakeKind::Syntax, &span, message.to_owned(), hint);
         }
     }
 }

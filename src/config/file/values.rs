@@ -1,17 +1,15 @@
 //! Single values: converts TOML's text and numbers into durations, addresses and names.
 
 use std::fmt::{self, Display};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use toml::de::DeValue;
 
-use super::options::{Kind, NEVER};
-use super::ports::{Ports, listen, ports};
-use super::report::{did_you_mean, shown};
-use super::routes::Destination;
-use super::{Endpoint, Failure, VipAddress};
+use crate::errors::{Failure, did_you_mean, shown};
+use crate::model::{Destination, Endpoint, Ports, VipAddress};
+use crate::options::{Absent, Kind, NEVER, Setting};
 
 /// The longest name: as long as a DNS label (RFC 1035).
 const LONGEST_NAME: usize = 63;
@@ -22,7 +20,7 @@ const LONGEST_HOST: usize = 253;
 
 /// A value that its [`Kind`] accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Scalar {
+pub(crate) enum Scalar {
     Text(String),
     Whole(i64),
     Flag(bool),
@@ -62,7 +60,7 @@ impl Display for Scalar {
 }
 
 /// Reads one value that is neither a list nor a table.
-pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure> {
+pub(crate) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure> {
     match kind {
         Kind::Name => name(text(kind, value)?).map(Scalar::Text),
         Kind::Interface => interface(text(kind, value)?).map(Scalar::Text),
@@ -106,7 +104,7 @@ pub(super) fn scalar(kind: Kind, value: &DeValue<'_>) -> Result<Scalar, Failure>
 }
 
 /// The message for a value of another type.
-pub(super) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Failure {
+pub(crate) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Failure {
     let found = match value {
         DeValue::String(_) => "text",
         DeValue::Integer(_) => "a whole number",
@@ -137,7 +135,7 @@ pub(super) fn wrong_type(kind: Kind, value: &DeValue<'_>) -> Failure {
 }
 
 /// The accepted values of a kind, for messages and the reference.
-pub(super) fn expects(kind: Kind) -> String {
+pub(crate) fn expects(kind: Kind) -> String {
     match kind {
         Kind::Table | Kind::Inline | Kind::Override(_) => "a table".into(),
         Kind::Tables | Kind::Rows => "a list of tables".into(),
@@ -215,7 +213,7 @@ pub fn parse_endpoint(text: &str, default: Option<u16>) -> Option<Endpoint> {
 }
 
 /// Checks a name.
-pub(super) fn name(text: &str) -> Result<String, Failure> {
+pub(crate) fn name(text: &str) -> Result<String, Failure> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if text.is_empty() {
         return Err(Failure::new(
@@ -358,7 +356,7 @@ fn address(text: &str) -> Result<IpAddr, Failure> {
     }
 }
 
-pub(super) fn no_address(text: &str, hint: &str) -> Failure {
+fn no_address(text: &str, hint: &str) -> Failure {
     Failure::new(format!("{} is not an address", shown(text)), hint)
 }
 
@@ -506,18 +504,18 @@ fn syslog(text: &str) -> Result<SocketAddr, Failure> {
 }
 
 /// Splits host and port, unless the last colon is part of an IPv6 address.
-pub(super) fn split_port(text: &str) -> Option<(&str, &str)> {
+fn split_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     (host.ends_with(']') || !host.contains(':')).then_some((host, port))
 }
 
-pub(super) fn bare(host: &str) -> &str {
+fn bare(host: &str) -> &str {
     host.strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
         .unwrap_or(host)
 }
 
-pub(super) fn port(whole: &str, text: &str) -> Result<u16, Failure> {
+fn port(whole: &str, text: &str) -> Result<u16, Failure> {
     match text.parse::<u16>() {
         Ok(0) => Err(Failure::new(
             format!("{} has the port 0", shown(whole)),
@@ -578,4 +576,54 @@ fn quoted(words: &[&str]) -> String {
         .map(|word| format!("\"{word}\""))
         .collect::<Vec<_>>()
         .join(", ")
+}
+
+fn ports(text: &str) -> Result<Ports, Failure> {
+    let range = text
+        .rsplit_once('-')
+        .and_then(|(first, last)| Some((listen(first).ok()?, last)));
+    let Some((first, last)) = range else {
+        return listen(text).map(|first| Ports {
+            first,
+            last: first.port(),
+        });
+    };
+    let last = port(text, last)?;
+    if last < first.port() {
+        return Err(Failure::new(
+            format!("the range {} is empty", shown(text)),
+            "write the lower port first",
+        ));
+    }
+    Ok(Ports { first, last })
+}
+
+fn listen(text: &str) -> Result<SocketAddr, Failure> {
+    let hint = "write it like 0.0.0.0:80 or [::]:80";
+    let Some((host, port)) = split_port(text) else {
+        return Err(Failure::new(format!("{} has no port", shown(text)), hint));
+    };
+    let ip = match host {
+        "*" => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        "[*]" | "" => return Err(no_address(text, hint)),
+        host => match bare(host).parse::<IpAddr>() {
+            Ok(ip) if ip.is_ipv4() || host.starts_with('[') => ip,
+            _ => return Err(no_address(text, hint)),
+        },
+    };
+    Ok(SocketAddr::new(ip, self::port(text, port)?))
+}
+
+/// Reads a value of the table of options.
+pub(crate) fn parse_scalar(kind: Kind, text: &str) -> Option<Scalar> {
+    scalar(kind, DeValue::parse(text).ok()?.get_ref()).ok()
+}
+
+/// The default of an option, for all nodes if it has a value per node. A test checks that every
+/// default can be read.
+pub(crate) fn default_scalar(setting: &Setting) -> Option<Scalar> {
+    match (setting.absent, setting.kind) {
+        (Absent::Default(text), Kind::PerNode(&kind) | kind) => parse_scalar(kind, text),
+        (Absent::Required(_) | Absent::Optional(_) | Absent::Commented(_), _) => None,
+    }
 }

@@ -2,23 +2,17 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use super::options::PEER_PORT;
-use super::{Config, Endpoint, Failure, is_name};
 use chinthe_wire::any_address;
+
+use crate::errors::Failure;
+use crate::file::is_name;
+use crate::model::{Config, Endpoint, Identity, Vip};
+use crate::options::PEER_PORT;
 
 const NAME_CHARACTERS: &str = "letters, digits, `-`, `_` and `.`";
 
 /// An address that no real network has, so that packets to it take the default route: RFC 5737.
 const OTHER_NETWORK: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
-
-/// The identity of a node in the cluster.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Identity {
-    /// The name in configuration, logs and metrics.
-    pub name: String,
-    /// The address that other nodes send to.
-    pub address: IpAddr,
-}
 
 /// The questions to the host. By default the host that runs this program answers them; tests
 /// replace the answers.
@@ -202,7 +196,7 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
         .vips
         .iter()
         .filter(|vip| vip.priority.on(name) != Some(&255));
-    let vips: Vec<IpAddr> = vips.flat_map(crate::Vip::ips).collect();
+    let vips: Vec<IpAddr> = vips.flat_map(Vip::ips).collect();
     let is_own = |address: &IpAddr| !vips.contains(address);
     let source_towards = |ip| {
         host.source_towards(SocketAddr::new(ip, PEER_PORT))

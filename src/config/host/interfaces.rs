@@ -4,11 +4,13 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
 
-use super::{Config, Failure, IpNet, Vip};
+use crate::errors::Failure;
+use crate::model::{Config, Vip};
 
 /// A network interface of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,6 +141,14 @@ fn in_subnet_of<'a>(vip: &Vip, host: &'a [Interface]) -> BTreeSet<&'a str> {
     fitting
         .filter_map(|interface| interface.name.split(':').next())
         .collect()
+}
+
+/// A setting of a network interface as `sysctl` accepts it: `net.ipv4.conf.eth1.forwarding`.
+/// `version` is `ipv4` or `ipv6`.
+pub fn interface_setting(version: &str, interface: &str, key: &str) -> String {
+    // Between dots, a name with a dot would be two names.
+    let separator = if interface.contains('.') { "/" } else { "." };
+    ["net", version, "conf", interface, key].join(separator)
 }
 
 #[cfg(test)]

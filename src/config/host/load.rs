@@ -4,7 +4,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
-use super::{Config, ErrorReport, Failure, LARGEST_FILE, Lint, Problems, parse, too_large};
+use crate::errors::{ErrorReport, Failure, Lint, Problems};
+use crate::model::{Config, LARGEST_FILE};
+use crate::resolve::{parse, too_large};
 
 /// Reads and validates the file `path`.
 pub fn load(path: &Path) -> Result<(Config, Vec<Lint>), ErrorReport> {

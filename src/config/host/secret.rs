@@ -6,7 +6,9 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::{Config, Failure};
+use crate::changes::hex;
+use crate::errors::Failure;
+use crate::model::Config;
 
 /// The variable that overrides `cluster.secret_file`.
 pub const SECRET_FILE_VARIABLE: &str = "CHINTHE_SECRET_FILE";
@@ -44,7 +46,7 @@ impl fmt::Debug for Secret {
 pub fn new_secret() -> io::Result<String> {
     let mut bytes = [0; SHORTEST_SECRET];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(super::hex(&bytes))
+    Ok(hex(&bytes))
 }
 
 /// The path of the secret: `CHINTHE_SECRET_FILE` if set, else `cluster.secret_file`.

@@ -1,17 +1,20 @@
 //! The words that options accept, each with its variant of an enum.
 
-use chinthe_core::{Placement, ProbeMethod};
+use std::net::SocketAddr;
 
-use super::file::FromScalar;
-use super::values::Scalar;
-use super::{Access, Balance, ConnectionLog, Detail, Family, Forward, ProxyHeader, Transport};
+use chinthe_core::{Balance, Placement, ProbeMethod, ProxyHeader};
+use serde::{Deserialize, Serialize};
+
+use super::endpoint::Endpoint;
 
 /// An enum whose variants are words in the file.
-pub(super) trait Word {
+pub(crate) trait Word: Copy {
     /// In the order of the documentation.
     const WORDS: &[&str];
 
     fn word(self) -> &'static str;
+
+    fn from_word(word: &str) -> Option<Self>;
 }
 
 macro_rules! words {
@@ -22,11 +25,9 @@ macro_rules! words {
             fn word(self) -> &'static str {
                 match self { $(Self::$variant => $word),* }
             }
-        }
 
-        impl FromScalar for $type {
-            fn from_scalar(scalar: &Scalar) -> Option<Self> {
-                match scalar { $(Scalar::Text(text) if text == $word => Some(Self::$variant),)* _ => None }
+            fn from_word(word: &str) -> Option<Self> {
+                match word { $($word => Some(Self::$variant),)* _ => None }
             }
         }
     )*};
@@ -161,16 +162,121 @@ impl Word for Facility {
     fn word(self) -> &'static str {
         Self::WORDS[usize::from(self.0)]
     }
+
+    fn from_word(word: &str) -> Option<Self> {
+        let number = Self::WORDS.iter().position(|known| *known == word)?;
+        Some(Self(number as u8))
+    }
 }
 
-impl FromScalar for Facility {
-    fn from_scalar(scalar: &Scalar) -> Option<Self> {
-        let Scalar::Text(text) = scalar else {
-            return None;
+/// `metrics.detail`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Detail {
+    /// All series on every node.
+    #[default]
+    Full,
+    /// All series on nodes that hold a VIP; only health checks on the others.
+    Holder,
+    /// No series per backend.
+    Aggregate,
+}
+
+/// What clients of the admin server may do. Each level includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// Get metrics and health.
+    Metrics,
+    /// See everything.
+    Read,
+    /// Make changes.
+    Write,
+}
+
+/// `service.backend.family`: which addresses of a host name are used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Family {
+    /// All addresses.
+    Any,
+    /// Only the IPv4 addresses.
+    Ipv4,
+    /// Only the IPv6 addresses.
+    Ipv6,
+    /// The IPv4 addresses, or the IPv6 addresses of a host that has no others.
+    PreferIpv4,
+    /// The IPv6 addresses, or the IPv4 addresses of a host that has no others.
+    PreferIpv6,
+}
+
+impl Family {
+    /// Selects among the addresses that a lookup of `host` has `found`. Fails, with a sentence for
+    /// the operator, if the host has no address of a required family.
+    pub fn select(self, host: &str, found: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, String> {
+        let (matching, others): (Vec<_>, Vec<_>) = match self {
+            Self::Any => return Ok(found),
+            Self::Ipv4 | Self::PreferIpv4 => found.into_iter().partition(SocketAddr::is_ipv4),
+            Self::Ipv6 | Self::PreferIpv6 => found.into_iter().partition(SocketAddr::is_ipv6),
         };
-        Self::WORDS
-            .iter()
-            .position(|word| word == text)
-            .map(|number| Self(number as u8))
+        match self {
+            _ if !matching.is_empty() => Ok(matching),
+            Self::PreferIpv4 | Self::PreferIpv6 => Ok(others),
+            _ => Err(format!(
+                "`{host}` has no address of the family {}",
+                self.word()
+            )),
+        }
     }
+
+    /// The text that identifies the lookups of `name`: `db:5432`, or `db:5432 (ipv4)`. A reload to
+    /// another family thus drops the known addresses, as one to another name does.
+    pub fn qualify(self, name: &Endpoint) -> String {
+        match self {
+            Self::Any => name.to_string(),
+            _ => format!("{name} ({})", self.word()),
+        }
+    }
+}
+
+/// `service.protocol`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Transport {
+    /// Connections.
+    Tcp,
+    /// Datagrams. Those of one client address and port go to the same backend.
+    Udp,
+}
+
+impl Transport {
+    /// The word in the file.
+    pub fn as_str(self) -> &'static str {
+        self.word()
+    }
+
+    /// The number in IP packets.
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::Tcp => 6,
+            Self::Udp => 17,
+        }
+    }
+}
+
+/// `service.forward`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Forward {
+    /// The proxy in this program.
+    Proxy,
+    /// The kernel, only for TCP. Other nodes continue the connections.
+    Kernel,
+}
+
+/// `service.log`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ConnectionLog {
+    /// No lines.
+    #[default]
+    None,
+    /// A line with named fields for each finished connection.
+    Connections,
+    /// A line for each finished connection in `HAProxy`'s format.
+    Tcplog,
 }

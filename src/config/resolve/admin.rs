@@ -1,46 +1,9 @@
-//! The table `[admin]`: the listeners of the admin server, and what their clients may do.
+//! Reads `[admin]`.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
-
-use super::file::Section;
-use super::options as key;
-use super::report::Findings;
-
-/// `[admin]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Admin {
-    /// The TCP address of the HTTP server; `None` for `""`.
-    pub listen: Option<SocketAddr>,
-    /// The server's Unix socket; `None` for `""`.
-    pub socket: Option<PathBuf>,
-    /// The file with the token for changes over TCP; `None` refuses them.
-    pub token_file: Option<PathBuf>,
-    /// The listener on each node's own address.
-    pub node_port: Option<NodePort>,
-}
-
-/// `admin.node_port` with its options.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodePort {
-    /// The TCP port.
-    pub port: u16,
-    /// What its clients may do.
-    pub access: Access,
-    /// The files of certificate and key, if it uses TLS.
-    pub tls_files: Option<[PathBuf; 2]>,
-}
-
-/// What clients of the admin server may do. Each level includes those before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Access {
-    /// Get metrics and health.
-    Metrics,
-    /// See everything.
-    Read,
-    /// Make changes.
-    Write,
-}
+use crate::errors::Findings;
+use crate::file::Section;
+use crate::model::{Access, Admin, NodePort};
+use crate::options as key;
 
 pub(super) fn admin(section: &Section, findings: &mut Findings<'_>) -> Admin {
     let listen = section.get(key::ADMIN_LISTEN);

@@ -1,67 +1,17 @@
-//! `[[check]]`: a command, a server, a process, an interface or a file that VIPs can track.
+//! Reads a `[[check]]`, and decides what it checks.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use chinthe_core::CheckId;
 use chinthe_wire::check_id;
 
-use super::file::Section;
-use super::health_check::{self, HealthCheck};
-use super::options::{self as key, Setting, shared_with};
-use super::report::Findings;
-use super::words::{CheckType, PassesOn};
+use super::health_check;
+use crate::errors::Findings;
+use crate::file::Section;
+use crate::model::{Check, CheckKind, CheckType, PassesOn};
+use crate::options::{self as key, Setting, shared_with};
 
 /// How often interfaces and files are read.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-
-/// `[[check]]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Check {
-    /// The hash of the name.
-    pub id: CheckId,
-    /// The name that `track` refers to.
-    pub name: String,
-    /// What is checked.
-    pub kind: CheckKind,
-    /// From the end of one run to the start of the next.
-    pub interval: Duration,
-    /// The longest run.
-    pub timeout: Duration,
-    /// Successes in a row after which the check succeeds again.
-    pub rise: u32,
-    /// Failures in a row after which the check fails.
-    pub fall: u32,
-    /// Whether the check is meant to succeed on one node only.
-    pub passes_on_one: bool,
-}
-
-impl Check {
-    /// The port to which the check connects, if that is on the node itself.
-    pub(crate) fn local_port(&self) -> Option<u16> {
-        let CheckKind::Server(server) = &self.kind else {
-            return None;
-        };
-        server
-            .port
-            .filter(|_| server.address.is_none_or(|ip| ip.is_loopback()))
-    }
-}
-
-/// What a `[[check]]` checks.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CheckKind {
-    /// Program and arguments; never empty. Succeeds with exit status 0.
-    Command(Vec<String>),
-    /// Succeeds as this health check of a backend does. Its times and counts are not used.
-    Server(Box<HealthCheck>),
-    /// Succeeds while a process has this name.
-    Process(String),
-    /// Succeeds while this interface is up and has a carrier.
-    Interface(String),
-    /// The number in this file multiplies the weight. Succeeds while it is 0.
-    File(PathBuf),
-}
 
 pub(super) fn check(section: &Section, findings: &mut Findings<'_>) -> Check {
     let name = section.get(key::CHECK_NAME);

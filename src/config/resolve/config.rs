@@ -3,21 +3,21 @@
 //! If a section lacks a value, its mistake is already recorded and the file will be refused. The
 //! placeholder used here is then never visible.
 
-use std::collections::HashMap;
-use std::ops::Range;
-
 use super::admin::admin;
-use super::changes::Values;
 use super::checks::check;
-use super::file::Section;
-use super::options::{self as key, Key};
-use super::report::{Findings, shown};
-use super::services::{check_forwarding, enabled_services, service, unique_listeners};
+use super::lookups::enabled_services;
+use super::services::{check_forwarding, service, unique_listeners};
 use super::shared_ports::share_ports;
 use super::spreading::resolve_spreading;
+use super::unique::{Unique, unique_names};
+use super::values;
 use super::vips::vips;
-use super::words::QuorumKind;
-use super::{Cluster, Config, Endpoint, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, Metrics, Proxy};
+use crate::errors::Findings;
+use crate::file::Section;
+use crate::model::{
+    Cluster, Config, Endpoint, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, Metrics, Proxy, QuorumKind,
+};
+use crate::options as key;
 
 /// Builds the configuration and records mistakes.
 pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
@@ -82,7 +82,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         vips,
         services,
         disabled_services,
-        values: Values::of(file),
+        values: values::collect(file),
     }
 }
 
@@ -195,50 +195,5 @@ fn proxy(section: &Section) -> Proxy {
         max_connections: section.get(key::PROXY_MAX_CONNECTIONS),
         backlog: section.get(key::PROXY_BACKLOG),
         congestion_control: section.get(key::PROXY_CONGESTION_CONTROL),
-    }
-}
-
-/// Reports tables with the same `name`.
-pub(super) fn unique_names(
-    what: &'static str,
-    sections: &[Section],
-    name: Key<String>,
-    findings: &mut Findings<'_>,
-) {
-    let mut names = Unique::new(what);
-    for name in sections.iter().filter_map(|section| section.get_at(name)) {
-        names.see(name.value, &name.span, findings);
-    }
-}
-
-/// Reports values that occur twice.
-pub(super) struct Unique {
-    what: &'static str,
-    seen: HashMap<String, Range<usize>>,
-}
-
-impl Unique {
-    pub(super) fn new(what: &'static str) -> Self {
-        Self {
-            what,
-            seen: HashMap::new(),
-        }
-    }
-
-    pub(super) fn see(&mut self, value: String, span: &Range<usize>, findings: &mut Findings<'_>) {
-        if let Some(first) = self.seen.get(&value) {
-            // The parser sorts tables by key, so the first one seen may be the second one in the
-            // file.
-            let (first, second) = if first.start <= span.start {
-                (first, span)
-            } else {
-                (span, first)
-            };
-            let line = findings.line(first.start);
-            let message = format!("duplicate {}: {}", self.what, shown(&value));
-            findings.problem(second, message, format!("line {line} has the same value"));
-        } else {
-            self.seen.insert(value, span.clone());
-        }
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use chinthe_core::{Candidacy, Tracked, Weight};
 
-use super::file::Section;
-use super::options as key;
-use super::report::{Findings, did_you_mean, shown};
-use super::services::enabled_services;
-use super::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Track, Vip};
+use super::lookups::enabled_services;
+use crate::errors::{Findings, did_you_mean, shown};
+use crate::file::Section;
+use crate::model::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Track, Transport, Vip};
+use crate::options as key;
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check
 /// tries all combinations of healthy and not healthy.
@@ -49,7 +49,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
             let hint = "remove `forward`; `balance = \"source\"` keeps a client on its backend through a failover";
             findings.lint(&section.span_of(key::SERVICE_FORWARD), message, hint);
         }
-        if service.transport == super::Transport::Udp
+        if service.transport == Transport::Udp
             && !section.mentions(key::SERVICE_CHECK)
             && !section
                 .sections(key::SERVICE_BACKEND)

@@ -1,137 +1,19 @@
-//! Services, and the mistakes that concern several of their options.
+//! Reads the services, and finds the mistakes that concern several of their options.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use chinthe_core::Balance;
-use chinthe_core::ServiceId;
 use chinthe_wire::service_id;
-use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
 
-use super::backends::{Family, backends};
-use super::file::{At, Section};
-use super::options::{self as key, Setting};
-use super::report::{Findings, shown};
-use super::resolve::Unique;
-use super::vips::positioned_addresses;
-use super::words::{OpenConnections, Word};
-use super::{Admin, Backend, Cluster, Endpoint, SharedPort};
-
-/// `[[service]]`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Service {
-    /// The hash of the name.
-    pub id: ServiceId,
-    /// The name in `track`, metrics and commands.
-    pub name: String,
-    /// At least one address with its port.
-    pub listen: Vec<SocketAddr>,
-    /// The addresses of `listen` that the proxy serves without a socket there.
-    pub shared_ports: Vec<SharedPort>,
-    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for
-    /// [`SharedPort`]s.
-    pub listeners: Vec<SocketAddr>,
-    /// Whether backends get each client at the port that it has used.
-    pub keep_port: bool,
-    /// Whether other nodes connect to it as clients do.
-    pub path_check: bool,
-    /// Whether its backends send anything to their clients.
-    pub replies: bool,
-    /// What clients speak.
-    pub transport: Transport,
-    /// Who forwards its connections.
-    pub forward: Forward,
-    /// How connections are distributed.
-    pub balance: Balance,
-    /// Open client connections; `None` for no limit of its own.
-    pub max_connections: Option<usize>,
-    /// Open connections of one client; `None` for no limit.
-    pub max_connections_per_source: Option<usize>,
-    /// `max_rate_per_source`, per second
-    pub max_rate_per_source: Option<usize>,
-    /// Whether open connections are closed when their backend goes down.
-    pub close_when_backend_down: bool,
-    /// Whether open connections to a backup are closed when another backend replaces it.
-    pub close_when_backend_returns: bool,
-    /// Clients from other networks are refused; empty for none.
-    pub allow: Vec<IpNet>,
-    /// Clients from these networks are refused.
-    pub deny: Vec<IpNet>,
-    /// Clients from these networks must send a PROXY header.
-    pub accept_proxy: Vec<IpNet>,
-    /// Time without data until TCP looks for the other side.
-    pub keepalive: Duration,
-    /// How long open connections may continue on a node that has released their VIP.
-    pub drain_timeout: Duration,
-    /// Whether finished connections are logged.
-    pub log: ConnectionLog,
-    /// Timeouts of its connections.
-    pub timeout: Timeouts,
-    /// Whether `timeout.client` or `timeout.server` differs from its default. Otherwise the kernel
-    /// uses its own timeouts.
-    pub has_idle_timeout: bool,
-    /// The backends in the file's order; may be empty.
-    pub backends: Vec<Backend>,
-}
-
-/// `service.protocol`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Transport {
-    /// Connections.
-    Tcp,
-    /// Datagrams. Those of one client address and port go to the same backend.
-    Udp,
-}
-
-impl Transport {
-    /// The word in the file.
-    pub fn as_str(self) -> &'static str {
-        self.word()
-    }
-
-    /// The number in IP packets.
-    pub const fn number(self) -> u8 {
-        match self {
-            Self::Tcp => 6,
-            Self::Udp => 17,
-        }
-    }
-}
-
-/// `service.forward`
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Forward {
-    /// The proxy in this program.
-    Proxy,
-    /// The kernel, only for TCP. Other nodes continue the connections.
-    Kernel,
-}
-
-/// `service.log`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum ConnectionLog {
-    /// No lines.
-    #[default]
-    None,
-    /// A line with named fields for each finished connection.
-    Connections,
-    /// A line for each finished connection in `HAProxy`'s format.
-    Tcplog,
-}
-
-/// `service.timeout`
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timeouts {
-    /// For one attempt to connect to a backend.
-    pub connect: Duration,
-    /// Inactivity while the proxy waits for the client.
-    pub client: Duration,
-    /// Inactivity while the proxy waits for the backend.
-    pub server: Duration,
-    /// How long clients wait while no backend is usable.
-    pub queue: Duration,
-}
+use super::backends::backends;
+use super::lookups::{enabled_services, positioned_addresses};
+use super::unique::Unique;
+use crate::errors::{Findings, shown};
+use crate::file::{At, Section};
+use crate::model::{
+    Admin, Backend, Cluster, Endpoint, Family, Forward, OpenConnections, Service, Timeouts,
+    Transport, includes,
+};
+use crate::options::{self as key, Setting};
 
 pub(super) fn service(section: &Section, findings: &mut Findings<'_>) -> Service {
     let name = section.get(key::SERVICE_NAME);
@@ -201,13 +83,6 @@ fn forward(service: &Section) -> Forward {
         Transport::Tcp => service.get(key::SERVICE_FORWARD),
         Transport::Udp => Forward::Proxy,
     }
-}
-
-/// The `[[service]]` tables of [`Config::services`](super::Config::services), in the same order.
-pub(super) fn enabled_services(file: &Section) -> impl Iterator<Item = &Section> {
-    file.sections(key::SERVICE)
-        .iter()
-        .filter(|section| section.get(key::SERVICE_ENABLED))
 }
 
 fn listeners(section: &Section) -> impl Iterator<Item = At<SocketAddr>> {
@@ -410,11 +285,6 @@ pub(super) fn check_forwarding(file: &Section, cluster: &Cluster, findings: &mut
             );
         }
     }
-}
-
-/// Whether a listener at `listen` gets the clients of the address `ip`.
-pub(super) fn includes(listen: IpAddr, ip: IpAddr) -> bool {
-    listen == ip || listen.is_unspecified() && listen.is_ipv4() == ip.is_ipv4()
 }
 
 /// Reports addresses that two services, or a service and the admin server, have.

@@ -1,82 +1,11 @@
-//! `vip.active` and `vip.announce`: the ports whose clients are spread over the nodes, and what
-//! can't work.
+//! Finds the options that exclude `active = "all"` and `announce = "route"`.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-
-use serde::{Deserialize, Serialize};
-
-use super::file::Section;
-use super::options as key;
-use super::report::{Findings, shown};
-use super::{Active, Announce, Config, Forward, Service, SpreadBy, Transport, Vip};
-
-/// The interface that has the VIPs with `announce = "route"`. It is a tunnel between the nodes.
-pub const TUNNEL: &str = "chinthe0";
-/// The largest number of [`ServedPorts`] that a holder spreads. It compares each packet with them.
-pub const MAX_SPREAD_PORTS: usize = 256;
-
-/// Consecutive ports at which the proxy or local programs serve VIPs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ServedPorts {
-    /// TCP or UDP.
-    pub transport: Transport,
-    /// The first port, with a VIP's address or with the unspecified one for all of them.
-    pub first: SocketAddr,
-    /// The last port.
-    pub last: u16,
-}
-
-impl Config {
-    /// The ports whose clients a holder spreads. Other packets to a VIP stay on its holder.
-    pub fn spread_ports(&self) -> Vec<ServedPorts> {
-        spread_ports(&self.vips, &self.services)
-    }
-
-    /// The ports of services and `local_ports`. Only the holder serves a VIP's other ports.
-    pub fn served_ports(&self) -> Vec<ServedPorts> {
-        served_ports(&Vec::from_iter(&self.vips), &self.services)
-    }
-}
-
-fn spread_ports(vips: &[Vip], services: &[Service]) -> Vec<ServedPorts> {
-    let spread: Vec<&Vip> = vips
-        .iter()
-        .filter(|vip| (vip.active, vip.announce) == (Active::All, Announce::Arp))
-        .collect();
-    served_ports(&spread, services)
-}
-
-fn served_ports(vips: &[&Vip], services: &[Service]) -> Vec<ServedPorts> {
-    let all = services
-        .iter()
-        .flat_map(|service| service.listen.iter().map(|at| (service.transport, *at)));
-    let mut sorted: BTreeSet<_> = all
-        .filter(|(_, at)| vips.iter().any(|vip| vip.is_served_at(at.ip())))
-        .collect();
-    for vip in vips {
-        for address in &vip.addresses {
-            let ports = vip.local_ports.iter();
-            sorted.extend(ports.map(|port| (Transport::Tcp, SocketAddr::new(address.ip, *port))));
-        }
-    }
-    let mut ranges: Vec<ServedPorts> = Vec::new();
-    for (transport, at) in sorted {
-        let is_continued = |range: &&mut ServedPorts| {
-            (range.transport, range.first.ip(), range.last.checked_add(1))
-                == (transport, at.ip(), Some(at.port()))
-        };
-        match ranges.last_mut().filter(is_continued) {
-            Some(range) => range.last = at.port(),
-            None => ranges.push(ServedPorts {
-                transport,
-                first: at,
-                last: at.port(),
-            }),
-        }
-    }
-    ranges
-}
+use crate::errors::{Findings, shown};
+use crate::file::Section;
+use crate::model::{
+    Active, Announce, Forward, MAX_SPREAD_PORTS, Service, SpreadBy, Vip, spread_ports,
+};
+use crate::options as key;
 
 /// Decides which VIPs check their spreading, and records what excludes `active = "all"` and
 /// `announce = "route"`.

@@ -1,39 +1,10 @@
-//! `vip.vrrp`: the virtual router of keepalived from which a VIP is adopted.
+//! Reads `vip.vrrp`.
 
-use std::net::IpAddr;
-use std::time::Duration;
-
-use super::file::Section;
-use super::options as key;
-use super::report::Findings;
-use super::vips::positioned_addresses;
-use super::words::VrrpMode;
-
-/// `vip.vrrp`
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Vrrp {
-    /// The virtual router's id.
-    pub vrid: u8,
-    /// 2 or 3.
-    pub version: u8,
-    /// As it is sent. Only with version 2.
-    pub password: Option<[u8; 8]>,
-    /// Empty for multicast.
-    pub peers: Vec<IpAddr>,
-    /// Whole seconds with version 2.
-    pub interval: Duration,
-    /// 1 to 255 addresses of one IP version.
-    pub addresses: Vec<IpAddr>,
-    /// `None` for that of the VIP.
-    pub interface: Option<String>,
-}
-
-impl Vrrp {
-    /// Whether the advertisements are sent by IPv6.
-    pub fn is_ipv6(&self) -> bool {
-        self.addresses.iter().any(IpAddr::is_ipv6)
-    }
-}
+use super::lookups::positioned_addresses;
+use crate::errors::Findings;
+use crate::file::Section;
+use crate::model::{Vrrp, VrrpMode};
+use crate::options as key;
 
 pub(super) fn vrrp(vip: &Section, findings: &mut Findings<'_>) -> Option<Vrrp> {
     let section = vip.has(key::VIP_VRRP).then(|| vip.section(key::VIP_VRRP))?;

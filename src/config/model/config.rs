@@ -1,0 +1,126 @@
+//! The whole configuration, and its small tables.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+use chinthe_core::Tracked;
+
+use super::admin::Admin;
+use super::checks::{Check, CheckKind};
+use super::cluster::Cluster;
+use super::health_check::ClientCertificate;
+use super::services::Service;
+use super::spreading::{ServedPorts, served_ports, spread_ports};
+use super::values::Values;
+use super::vips::Vip;
+use super::words::{Detail, Facility, Forward};
+
+/// The whole configuration. `options` documents each option; the docs here only add units and the
+/// meaning of `None`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// The user of the daemon after its start, if root starts it
+    pub user: Option<String>,
+    /// `[cluster]`
+    pub cluster: Cluster,
+    /// `[admin]`
+    pub admin: Admin,
+    /// `[metrics]`
+    pub metrics: Metrics,
+    /// `log.syslog`: the server that gets the connection logs
+    pub syslog: Option<SocketAddr>,
+    /// `log.facility`
+    pub facility: Facility,
+    /// `[proxy]`
+    pub proxy: Proxy,
+    /// `[[check]]`
+    pub checks: Vec<Check>,
+    /// `[[vip]]`
+    pub vips: Vec<Vip>,
+    /// `[[service]]`, without those that are not enabled
+    pub services: Vec<Service>,
+    /// Names of the services with `enabled = false`. The status shows them, nothing else uses them.
+    pub disabled_services: Vec<String>,
+    /// All options as text, for the digest and for the difference to another configuration.
+    pub(crate) values: Values,
+}
+
+impl Config {
+    /// The addresses of all VIPs.
+    pub fn vip_addresses(&self) -> Vec<IpAddr> {
+        self.vips.iter().flat_map(Vip::ips).collect()
+    }
+
+    /// The names of the interfaces that have VIPs on the node `node`.
+    pub fn vip_interfaces(&self, node: &str) -> BTreeSet<String> {
+        let interfaces = self.vips.iter().filter_map(|vip| vip.interface.on(node));
+        interfaces.cloned().collect()
+    }
+
+    /// The services with `forward = "kernel"`.
+    pub fn forwarded_services(&self) -> impl Iterator<Item = &Service> {
+        self.services
+            .iter()
+            .filter(|service| service.forward == Forward::Kernel)
+    }
+
+    /// The client certificates of all checks.
+    pub fn client_certificates(&mut self) -> impl Iterator<Item = &mut ClientCertificate> {
+        let of_checks = self
+            .checks
+            .iter_mut()
+            .filter_map(|check| match &mut check.kind {
+                CheckKind::Server(check) => Some(&mut **check),
+                _ => None,
+            });
+        let backends = self
+            .services
+            .iter_mut()
+            .flat_map(|service| &mut service.backends);
+        of_checks
+            .chain(backends.map(|backend| &mut backend.check))
+            .filter_map(|check| check.tls.certificate.as_mut())
+    }
+
+    /// The ports whose clients a holder spreads. Other packets to a VIP stay on its holder.
+    pub fn spread_ports(&self) -> Vec<ServedPorts> {
+        spread_ports(&self.vips, &self.services)
+    }
+
+    /// The ports of services and `local_ports`. Only the holder serves a VIP's other ports.
+    pub fn served_ports(&self) -> Vec<ServedPorts> {
+        served_ports(&Vec::from_iter(&self.vips), &self.services)
+    }
+
+    /// The position of a tracked service in `services`, or of a tracked check in `checks`.
+    pub fn position(&self, tracked: Tracked) -> Option<usize> {
+        match tracked {
+            Tracked::Service(id) => self.services.iter().position(|service| service.id == id),
+            Tracked::Check(id) => self.checks.iter().position(|check| check.id == id),
+        }
+    }
+}
+
+/// `[metrics]`
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Metrics {
+    /// The series per backend.
+    pub detail: Detail,
+    /// Also export `haproxy_*`.
+    pub haproxy_compat: bool,
+    /// Also export `keepalived_*`.
+    pub keepalived_compat: bool,
+}
+
+/// `[proxy]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Proxy {
+    /// Threads; `None` for one per core.
+    pub workers: Option<usize>,
+    /// Open client connections; `None` for as many as the limit of open files allows.
+    pub max_connections: Option<usize>,
+    /// Clients that may wait to be accepted, per listener and worker.
+    pub backlog: u16,
+    /// TCP congestion control; `None` for the kernel's.
+    pub congestion_control: Option<String>,
+}

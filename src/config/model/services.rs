@@ -1,0 +1,81 @@
+//! `[[service]]`: where clients connect, and how their connections are relayed.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use chinthe_core::{Balance, ServiceId};
+use ipnet::IpNet;
+
+use super::backends::Backend;
+use super::shared_ports::SharedPort;
+use super::words::{ConnectionLog, Forward, Transport};
+
+/// `[[service]]`
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Service {
+    /// The hash of the name.
+    pub id: ServiceId,
+    /// The name in `track`, metrics and commands.
+    pub name: String,
+    /// At least one address with its port.
+    pub listen: Vec<SocketAddr>,
+    /// The addresses of `listen` that the proxy serves without a socket there.
+    pub shared_ports: Vec<SharedPort>,
+    /// The addresses on which the proxy listens: none with `forward = "kernel"`, and other ones for
+    /// [`SharedPort`]s.
+    pub listeners: Vec<SocketAddr>,
+    /// Whether backends get each client at the port that it has used.
+    pub keep_port: bool,
+    /// Whether other nodes connect to it as clients do.
+    pub path_check: bool,
+    /// Whether its backends send anything to their clients.
+    pub replies: bool,
+    /// What clients speak.
+    pub transport: Transport,
+    /// Who forwards its connections.
+    pub forward: Forward,
+    /// How connections are distributed.
+    pub balance: Balance,
+    /// Open client connections; `None` for no limit of its own.
+    pub max_connections: Option<usize>,
+    /// Open connections of one client; `None` for no limit.
+    pub max_connections_per_source: Option<usize>,
+    /// `max_rate_per_source`, per second
+    pub max_rate_per_source: Option<usize>,
+    /// Whether open connections are closed when their backend goes down.
+    pub close_when_backend_down: bool,
+    /// Whether open connections to a backup are closed when another backend replaces it.
+    pub close_when_backend_returns: bool,
+    /// Clients from other networks are refused; empty for none.
+    pub allow: Vec<IpNet>,
+    /// Clients from these networks are refused.
+    pub deny: Vec<IpNet>,
+    /// Clients from these networks must send a PROXY header.
+    pub accept_proxy: Vec<IpNet>,
+    /// Time without data until TCP looks for the other side.
+    pub keepalive: Duration,
+    /// How long open connections may continue on a node that has released their VIP.
+    pub drain_timeout: Duration,
+    /// Whether finished connections are logged.
+    pub log: ConnectionLog,
+    /// Timeouts of its connections.
+    pub timeout: Timeouts,
+    /// Whether `timeout.client` or `timeout.server` differs from its default. Otherwise the kernel
+    /// uses its own timeouts.
+    pub has_idle_timeout: bool,
+    /// The backends in the file's order; may be empty.
+    pub backends: Vec<Backend>,
+}
+
+/// `service.timeout`
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timeouts {
+    /// For one attempt to connect to a backend.
+    pub connect: Duration,
+    /// Inactivity while the proxy waits for the client.
+    pub client: Duration,
+    /// Inactivity while the proxy waits for the backend.
+    pub server: Duration,
+    /// How long clients wait while no backend is usable.
+    pub queue: Duration,
+}
