@@ -1,22 +1,17 @@
 //! Writes the configuration as TOML: one `key = value` per line, in the order of the option
 //! reference.
 
-use std::fmt::{Display, Write as _};
 use std::time::Duration;
 
-use chinthe_config::MAX_RANGE_PORTS;
-use chinthe_config::options::{self as key, Kind, Setting};
+use chinthe_config::{MAX_RANGE_PORTS, options as key};
 
-use super::cluster::{Cluster, file_name};
-use super::keepalived::{Instance, Script, without_prefix};
-use super::options::Options;
-use super::report::Report;
-use super::services::Service;
-use super::value::{Cell, Value, assignment, cell, list};
-use super::vips::{Track, Vip};
-
-/// In bytes, with the braces. With its key, the line stays within 100 columns.
-const LONGEST_INLINE_TABLE: usize = 89;
+use crate::input::report::Report;
+use crate::keepalived::{Instance, Script, without_prefix};
+use crate::merge::cluster::{Cluster, file_name};
+use crate::merge::vips::{Track, Vip};
+use crate::model::services::Service;
+use crate::model::toml_lines::{Lines, options_text};
+use crate::model::value::{Value, cell, list};
 
 pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     let mut out = Lines(String::new());
@@ -59,13 +54,6 @@ pub(super) fn write(cluster: &Cluster, reports: &[Report]) -> String {
     out.0
 }
 
-/// The lines of a table, as in the new file.
-pub(super) fn options_text(table: &str, options: &Options) -> String {
-    let mut out = Lines(String::new());
-    out.options(table, options);
-    out.0
-}
-
 fn write_check(out: &mut Lines, script: &Script) {
     out.header("[[check]]");
     out.value("name", &script.name);
@@ -90,15 +78,17 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         addresses => out.value("addresses", list(addresses)),
     }
     let first = vip.first();
-    out.common_or_per_node("interface", vip, |node| Some(Value::from(&node.interface)));
-    out.per_node("priority", vip, |node| Some(node.priority.into()));
+    common_or_per_node(out, "interface", vip, |node| {
+        Some(Value::from(&node.interface))
+    });
+    per_node(out, "priority", vip, |node| Some(node.priority.into()));
     // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the
     // `vrrp` line.
     out.value("advertisement_interval", "100ms");
-    out.common_or_per_node("preempt", vip, |node| {
+    common_or_per_node(out, "preempt", vip, |node| {
         (!node.preempt).then_some(Value::Boolean(false))
     });
-    out.common_or_per_node("preempt_delay", vip, |node| {
+    common_or_per_node(out, "preempt_delay", vip, |node| {
         node.preempt_delay.filter(|_| node.preempt).map(Value::from)
     });
     if let Some(group) = &first.group {
@@ -117,6 +107,33 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
     if let Some(vrrp) = vrrp_table(vip) {
         out.line(format_args!("# vrrp = {vrrp}"));
     }
+}
+
+/// Writes one value if all imported nodes have it, so that it applies to further nodes, too.
+fn common_or_per_node(
+    out: &mut Lines,
+    option: &str,
+    vip: &Vip,
+    value: impl Fn(&Instance) -> Option<Value>,
+) {
+    let is_common = |first: &Value| {
+        vip.is_on_all_nodes
+            && vip
+                .instances
+                .iter()
+                .all(|(_, node)| value(node).as_ref() == Some(first))
+    };
+    match value(vip.first()).filter(is_common) {
+        Some(common) => out.value(option, common),
+        None => per_node(out, option, vip, value),
+    }
+}
+
+/// Writes an inline table of the nodes that have a value, if there are any.
+fn per_node(out: &mut Lines, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<Value>) {
+    let instances = vip.instances.iter();
+    let cells = instances.filter_map(|(node, instance)| Some(cell(node, value(instance)?)));
+    out.inline_table(option, cells.collect());
 }
 
 fn track_entry(track: &Track) -> Value {
@@ -235,110 +252,6 @@ fn listen_list(service: &Service, range_ports: &mut usize) -> Value {
         }
     }
     list(texts)
-}
-
-struct Lines(String);
-
-impl Lines {
-    fn line(&mut self, text: impl Display) {
-        writeln!(self.0, "{text}").expect("writing to a String doesn't fail");
-    }
-
-    fn header(&mut self, header: &str) {
-        self.line("");
-        self.line(header);
-    }
-
-    fn value(&mut self, key: &str, value: impl Into<Value>) {
-        self.line(assignment(&cell(key, value)));
-    }
-
-    /// Writes one value if all imported nodes have it, so that it applies to further nodes, too.
-    fn common_or_per_node(
-        &mut self,
-        option: &str,
-        vip: &Vip,
-        value: impl Fn(&Instance) -> Option<Value>,
-    ) {
-        let is_common = |first: &Value| {
-            vip.is_on_all_nodes
-                && vip
-                    .instances
-                    .iter()
-                    .all(|(_, node)| value(node).as_ref() == Some(first))
-        };
-        match value(vip.first()).filter(is_common) {
-            Some(common) => self.value(option, common),
-            None => self.per_node(option, vip, value),
-        }
-    }
-
-    /// Writes an inline table of the nodes that have a value, if there are any.
-    fn per_node(&mut self, option: &str, vip: &Vip, value: impl Fn(&Instance) -> Option<Value>) {
-        let instances = vip.instances.iter();
-        let cells = instances.filter_map(|(node, instance)| Some(cell(node, value(instance)?)));
-        self.inline_table(option, cells.collect());
-    }
-
-    /// Writes nothing if there are no cells.
-    fn inline_table(&mut self, key: &str, cells: Vec<Cell>) {
-        if !cells.is_empty() {
-            self.value(key, Value::Table(cells));
-        }
-    }
-
-    /// Writes the options of a table in the order of the option reference. Inner tables that are
-    /// too long for one line follow with their own headers.
-    fn options(&mut self, table: &str, options: &Options) {
-        let mut long_tables = Vec::new();
-        for setting in Setting::below(table) {
-            let inner = match setting.kind {
-                Kind::Inline => Some(setting.path),
-                Kind::Override(overridden) => Some(overridden),
-                _ => None,
-            };
-            if let Some(inner) = inner {
-                let cells: Vec<Cell> = Setting::below(inner)
-                    .filter_map(|inner| Some(cell(inner.key(), options.get(inner)?.clone())))
-                    .collect();
-                let is_long = Value::Table(cells.clone()).to_string().len() > LONGEST_INLINE_TABLE;
-                if is_long || cells.iter().any(|cell| several_steps(cell).is_some()) {
-                    long_tables.push((setting.path, cells));
-                } else {
-                    self.inline_table(setting.key(), cells);
-                }
-            } else if let Some(value) = options.get(setting) {
-                self.value(setting.key(), value.clone());
-            }
-        }
-        for (path, cells) in long_tables {
-            self.header(&format!("[{path}]"));
-            for cell in &cells {
-                self.long_cell(cell);
-            }
-        }
-    }
-
-    /// Several steps of a health check have a line each.
-    fn long_cell(&mut self, cell: &Cell) {
-        let Some(steps) = several_steps(cell) else {
-            return self.line(assignment(cell));
-        };
-        self.line(format_args!("{} = [", cell.0));
-        for step in steps {
-            self.line(format_args!("    {step},"));
-        }
-        self.line("]");
-    }
-}
-
-fn several_steps((name, value): &Cell) -> Option<&[Value]> {
-    match value {
-        Value::List(steps) if name == key::SERVICE_CHECK_STEPS.setting.key() && steps.len() > 1 => {
-            Some(steps)
-        }
-        _ => None,
-    }
 }
 
 /// Control characters are not valid in a comment, and a line break would end it.

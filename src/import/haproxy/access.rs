@@ -3,12 +3,13 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use super::super::line::Line;
-use super::super::report::{Report, Severity};
-use super::super::services::Service;
-use super::super::value::{Value, list};
 use chinthe_config::IpNet;
 use chinthe_config::options::{self as key, Key};
+
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity};
+use crate::model::services::Service;
+use crate::model::value::{Value, list};
 
 /// All addresses.
 pub(super) const EVERYWHERE: [&str; 2] = ["0.0.0.0/0", "::/0"];

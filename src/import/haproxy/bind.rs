@@ -2,17 +2,16 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use chinthe_config::{MAX_RANGE_PORTS, parse_listen};
+use chinthe_config::{MAX_RANGE_PORTS, options as key, parse_listen};
 
-use super::super::line::Line;
-use super::super::options::Options;
-use super::super::report::{Report, Severity};
-use super::super::services::{Listener, Service};
 use super::access::{EVERYWHERE, set_networks};
 use super::keywords::{BIND, BIND_WITH_VALUE, Context};
+use super::parameters::Parameters;
 use super::proxy::Proxy;
-use super::server::Parameters;
-use chinthe_config::options as key;
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity};
+use crate::model::options::Options;
+use crate::model::services::{Listener, Service};
 
 /// Reads all addresses of `front` into `service`.
 pub(super) fn read(front: &Proxy<'_>, lines: &[&Line], service: &mut Service, report: &mut Report) {

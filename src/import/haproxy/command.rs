@@ -1,11 +1,11 @@
 //! `external-check`: a command with the arguments and the environment that haproxy gives to it.
 
-use super::super::host::{Host, code_of, needs_root};
-use super::super::line::Line;
-use super::super::report::{Report, Severity};
-use super::super::services::Service;
+use super::parameters::Server;
 use super::proxy::Proxy;
-use super::server::Server;
+use crate::input::host::{Host, code_of, needs_root};
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity};
+use crate::model::services::Service;
 
 /// Adds the backend's address and port to the arguments.
 const SCRIPT: &str = r#"exec "$0" "$@" "$HAPROXY_SERVER_ADDR" "$HAPROXY_SERVER_PORT""#;

@@ -3,20 +3,24 @@
 
 use std::time::Duration;
 
-use super::super::line::Line;
-use super::super::options::Options;
-use super::super::report::{Report, Severity, contains};
-use super::super::services::Service;
-use super::super::value::{Value, cell, list, step, step_with};
-use super::super::words::bytes;
+use chinthe_config::options as key;
+
 use super::command::Command;
 use super::formats::Formats;
+use super::parameters::{Parameters, Server};
 use super::proxy::{CHECKS, Proxy};
 use super::request::Request;
-use super::rules::{self, CODES, Connect, OTHER_CHECK, Rule, codes_text, parse_address, send_step};
-use super::server::{Parameters, Server};
-use super::{Surroundings, parse_duration};
-use chinthe_config::options as key;
+use super::rule_words::OTHER_CHECK;
+use super::rules::{self, CODES, Connect, Rule, codes_text, parse_address, send_step};
+use super::surroundings::Surroundings;
+use super::values::parse_duration;
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity, contains};
+use crate::input::words::bytes;
+use crate::model::options::Options;
+use crate::model::services::Service;
+use crate::model::toml_lines::is_valid_check;
+use crate::model::value::{Value, cell, list, step, step_with};
 
 /// haproxy's default interval between health checks, and between questions to an agent.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -263,7 +267,7 @@ impl HealthCheck {
         if server.parameters.has("agent-check") {
             add_agent(&server.parameters, &mut check)?;
         }
-        if check != *options && !check.is_valid_check() {
+        if check != *options && !is_valid_check(&check) {
             return Err(("check", OTHER_CHECK));
         }
         *options = check;

@@ -4,11 +4,13 @@
 //! kind; the option must be in the table of `config::options`. All other rows say what the reader
 //! of the report has to know.
 
-use super::super::options::Options;
-use super::super::report::Severity::{self, Decide, LeftOut, Note};
+use chinthe_config::options::{self as key, Setting};
+
 use super::logs::set_log_server;
-use super::parse_duration;
-use super::rules::OTHER_CHECK;
+use super::rule_words::OTHER_CHECK;
+use super::values::parse_duration;
+use crate::input::report::Severity::{self, Decide, LeftOut, Note};
+use crate::model::options::Options;
 
 /// A row of a table: the fate of keywords, which are separated by spaces.
 ///
@@ -51,7 +53,6 @@ use Fate::{
     Approximates, Check, HealthCheck, Http, LogLines, Logs, Protects, Reported, Sets, Structure,
     Tls,
 };
-use chinthe_config::options::{self as key, Setting};
 
 /// What decides whether a keyword has an effect.
 #[derive(Debug, Clone, Copy, Default)]

@@ -1,9 +1,10 @@
 //! `log` lines. chinthe uses one log server, and sends it only the lines about connections.
 
-use super::super::options::Options;
-use super::super::report::{Report, Severity};
-use super::syntax::Section;
 use chinthe_config::options as key;
+
+use super::syntax::Section;
+use crate::input::report::{Report, Severity};
+use crate::model::options::Options;
 
 /// The arguments of a `log` line.
 struct LogLine<'w> {

@@ -12,59 +12,28 @@ mod formats;
 mod health_check;
 mod keywords;
 mod logs;
+mod parameters;
 mod proxy;
 mod request;
+mod rule_words;
 mod rules;
 mod server;
 mod service;
+mod surroundings;
 mod syntax;
+mod values;
 
 use std::collections::HashSet;
 use std::path::Path;
-use std::time::Duration;
 
-use super::host::Host;
-use super::line::Line;
-use super::options::Options;
-use super::report::{Report, Severity};
-use super::services::Service;
-use keywords::{Context, GLOBAL};
-use logs::is_log_server;
-use syntax::Section;
-
-/// What servers use from outside their own section.
-#[derive(Clone, Copy)]
-struct Surroundings<'s> {
-    host: Host<'s>,
-    sections: &'s [Section],
-}
-
-impl<'s> Surroundings<'s> {
-    /// The lines of all sections of a kind.
-    fn lines(self, kind: &'s str) -> impl Iterator<Item = (&'s Line, &'s Line)> {
-        let sections = self
-            .sections
-            .iter()
-            .filter(move |section| section.header.word(0) == kind);
-        sections.flat_map(|section| section.lines.iter().map(|line| (&section.header, line)))
-    }
-
-    /// The value of a keyword in `global`.
-    fn global(self, keyword: &str) -> Option<&'s str> {
-        self.lines("global")
-            .filter(|(_, line)| line.word(0) == keyword)
-            .last()
-            .map(|(_, line)| line.word(1))
-    }
-
-    /// The header of a `resolvers` section, if the section names its own name servers.
-    fn resolvers_with_name_servers(self, name: &str) -> Option<&'s Line> {
-        let mut lines = self.lines("resolvers");
-        lines
-            .find(|(header, line)| header.word(1) == name && line.word(0) == "nameserver")
-            .map(|(header, _)| header)
-    }
-}
+use self::keywords::{Context, GLOBAL};
+use self::logs::is_log_server;
+use self::surroundings::Surroundings;
+use self::syntax::Section;
+use crate::input::host::Host;
+use crate::input::report::{Report, Severity};
+use crate::model::options::Options;
+use crate::model::services::Service;
 
 /// See [`crate::check_keywords`].
 pub(super) fn check_keywords() -> Vec<String> {
@@ -167,23 +136,4 @@ fn read_globals(section: &Section, options: &mut Options, report: &mut Report) {
             line.remark(severity.min(Severity::LeftOut), reason, report);
         }
     }
-}
-
-/// Parses a duration: a number with a unit, or in milliseconds.
-fn parse_duration(text: &str) -> Option<Duration> {
-    let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-    if !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
-    }
-    let number = digits.parse::<u64>().ok()?;
-    let milliseconds = match &text[digits.len()..] {
-        "us" => return Some(Duration::from_millis(number / 1000)),
-        "" | "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return None,
-    };
-    number.checked_mul(milliseconds).map(Duration::from_millis)
 }

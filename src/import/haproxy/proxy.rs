@@ -4,9 +4,9 @@
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use super::super::line::Line;
-use super::super::report::{Report, contains};
 use super::syntax::Section;
+use crate::input::line::Line;
+use crate::input::report::{Report, contains};
 
 /// Far more lines than a real `defaults` section has.
 const MAX_DEFAULTS: usize = 200;

@@ -1,7 +1,7 @@
 //! The request of an HTTP check: `option httpchk` and `http-check send`.
 
 use super::formats::Formats;
-use super::rules::{OTHER_CHECK, Words};
+use super::rule_words::{OTHER_CHECK, Words};
 
 /// The parts of a request that a line has named.
 #[derive(Debug, Clone, Default)]

@@ -5,15 +5,14 @@ use std::net::IpAddr;
 
 use chinthe_config::Pattern;
 
-use super::super::line::Line;
-use super::super::patterns::{from_pcre, literal};
-use super::super::report::contains;
-use super::super::value::{Cell, Value, cell, step, step_with};
-use super::super::words::bytes;
 use super::formats::Formats;
 use super::request::Request;
-
-pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the same";
+use super::rule_words::{OTHER_CHECK, Words};
+use super::values;
+use crate::input::line::Line;
+use crate::input::patterns::{from_pcre, literal};
+use crate::input::words::bytes;
+use crate::model::value::{Cell, Value, cell, step, step_with};
 
 const CONNECT: &str = "default port addr send-proxy ssl sni alpn linger comment";
 
@@ -56,39 +55,6 @@ pub(super) fn keywords() -> impl Iterator<Item = String> {
                 .map(move |word| format!("{rule} {word}")),
         )
     })
-}
-
-/// The rest of a rule.
-pub(super) struct Words<'s> {
-    /// The next word is the last one.
-    rest: Vec<&'s str>,
-    keywords: &'static str,
-}
-
-impl<'s> Words<'s> {
-    /// The next word, which has to be a keyword of the rule. `!string` is two words.
-    pub(super) fn keyword(&mut self) -> Result<Option<&'s str>, &'static str> {
-        let Some(mut word) = self.rest.pop() else {
-            return Ok(None);
-        };
-        if let Some(negated) = word.strip_prefix('!').filter(|negated| !negated.is_empty()) {
-            self.rest.push(negated);
-            word = "!";
-        }
-        if contains(self.keywords, word) {
-            Ok(Some(word))
-        } else {
-            Err(OTHER_CHECK)
-        }
-    }
-
-    pub(super) fn value(&mut self) -> Result<&'s str, &'static str> {
-        self.rest.pop().ok_or("a value is missing")
-    }
-
-    fn take(&mut self, keyword: &str) -> bool {
-        self.rest.pop_if(|word| *word == keyword).is_some()
-    }
 }
 
 /// A converted rule.
@@ -158,13 +124,13 @@ pub(super) fn read(line: &Line, formats: &mut Formats<'_>) -> Result<Vec<Rule>, 
 /// Reads `addr`: an IP address, with or without a port.
 pub(super) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), &'static str> {
     const NO_ADDRESS: &str = "the address of a health check has to be an IP address";
-    let (host, port) = super::server::parse_address(&text.replacen("localhost", "127.0.0.1", 1), 1)
-        .ok_or(NO_ADDRESS)?;
+    let (host, port) =
+        values::parse_address(&text.replacen("localhost", "127.0.0.1", 1), 1).ok_or(NO_ADDRESS)?;
     let address = host
         .trim_matches(['[', ']'])
         .parse()
         .map_err(|_| NO_ADDRESS)?;
-    Ok((address, super::server::split_port(text).1.map(|_| port)))
+    Ok((address, values::split_port(text).1.map(|_| port)))
 }
 
 fn read_connect(mut words: Words<'_>) -> Result<Connect, &'static str> {

@@ -2,127 +2,18 @@
 
 use std::net::IpAddr;
 
-use chinthe_config::{Endpoint, parse_endpoint};
-
-use super::super::line::Line;
-use super::super::options::Options;
-use super::super::report::{Report, Severity, contains};
-use super::super::services::{Backend, Service};
-use super::super::words::{unique_name, valid_name};
-use super::Surroundings;
-use super::health_check::HealthCheck;
-use super::keywords::{
-    self, Context, OWN_ALGORITHMS, Row, SERVER, SERVER_CHECK, SERVER_WITH_VALUE,
-};
 use chinthe_config::options as key;
 
-/// A server, as far as its health check depends on it.
-pub(super) struct Server<'s> {
-    pub(super) name: &'s str,
-    /// The server's `id`, or its position in the section from 1 on.
-    pub(super) id: usize,
-    /// `None` if the server has a host name.
-    pub(super) ip: Option<IpAddr>,
-    pub(super) port: u16,
-    /// Whether SRV records have the real port.
-    pub(super) is_record: bool,
-    pub(super) parameters: Parameters<'s>,
-}
-
-/// The parameters of a `bind` or `server` line. A later one replaces an earlier one with the same
-/// name.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Parameters<'s>(Vec<Parameter<'s>>);
-
-/// The parameters of a server that `no-…` or `enabled` removes.
-const REMOVABLE: &str =
-    "agent-check backup check check-ssl check-send-proxy disabled send-proxy* ssl tfo verifyhost";
-
-#[derive(Debug, Clone)]
-struct Parameter<'s> {
-    line: usize,
-    /// Whether the parameter is from a `default-server` line.
-    is_default: bool,
-    /// The name, and the value if there is one.
-    words: Vec<&'s str>,
-}
-
-impl<'s> Parameters<'s> {
-    /// Adds the parameters that start at the word `start`. Those in `with_value` are followed by a
-    /// value.
-    pub(super) fn add(&mut self, line: &'s Line, start: usize, with_value: &str) {
-        let is_default = line.word(0) == "default-server";
-        let mut words = line.after(start);
-        while let Some(name) = words.next() {
-            let value = if contains(with_value, name) {
-                words.next()
-            } else {
-                None
-            };
-            let removed = if name == "enabled" {
-                Some("disabled")
-            } else {
-                name.strip_prefix("no-")
-            };
-            let removed =
-                removed.filter(|name| with_value == SERVER_WITH_VALUE && contains(REMOVABLE, name));
-            let replaced = removed.unwrap_or(name);
-            self.0.retain(|known| known.words[0] != replaced);
-            if removed.is_none() {
-                let words = std::iter::once(name).chain(value).collect();
-                self.0.push(Parameter {
-                    line: line.number,
-                    is_default,
-                    words,
-                });
-            }
-        }
-    }
-
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|parameter| parameter.words[0] == name)
-    }
-
-    pub(super) fn is_checked(&self) -> bool {
-        self.has("check") || self.has("agent-check")
-    }
-
-    pub(super) fn value(&self, name: &str) -> Option<&'s str> {
-        self.0
-            .iter()
-            .find(|parameter| parameter.words[0] == name)?
-            .words
-            .get(1)
-            .copied()
-    }
-
-    /// Converts or reports all parameters of `owner` with the help of `tables`.
-    pub(super) fn apply(
-        &self,
-        (tables, context): (&[&[Row]], Context),
-        owner: &str,
-        service: &mut Service,
-        options: &mut Options,
-        report: &mut Report,
-    ) {
-        for Parameter {
-            line,
-            is_default,
-            words,
-        } in &self.0
-        {
-            let owner = if *is_default {
-                "`default-server`"
-            } else {
-                owner
-            };
-            let quoted = format!("`{}` of {owner}", words.join(" "));
-            if let Some((severity, reason)) = keywords::convert(tables, words, context, options) {
-                service.remark(*line, severity, &quoted, reason, report);
-            }
-        }
-    }
-}
+use super::health_check::HealthCheck;
+use super::keywords::{Context, OWN_ALGORITHMS, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
+use super::parameters::{Parameters, Server};
+use super::surroundings::Surroundings;
+use super::values::{parse_address, split_family, split_port};
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity};
+use crate::input::words::{unique_name, valid_name};
+use crate::model::options::Options;
+use crate::model::services::{Backend, Service};
 
 /// Whether a `server`, `server-template` or `dispatch` line leaves the port, or a part of it, to
 /// the listener.
@@ -190,9 +81,7 @@ pub(super) fn read(
         return;
     };
     if parameters.has("send-proxy-v2") {
-        parameters
-            .0
-            .retain(|parameter| parameter.words != ["send-proxy"]);
+        parameters.remove("send-proxy");
     }
     let mut options = Options::default();
     let (required_family, _) = split_family(address(line));
@@ -317,47 +206,4 @@ pub(super) fn read(
         is_checked,
         options: own,
     });
-}
-
-/// Splits `host:port`. `2001:db8::11:80` is the port 80 at `2001:db8::11`.
-pub(super) fn split_port(text: &str) -> (&str, Option<&str>) {
-    match text.rsplit_once(':') {
-        Some((host, port)) if !port.is_empty() && !port.contains(']') => (host, Some(port)),
-        Some((host, _)) if !text.ends_with(']') => (host, None),
-        _ => (text, None),
-    }
-}
-
-/// Splits a prefix such as `ipv4@` from an address. Returns the `family` that the prefix requires,
-/// and the rest.
-fn split_family(text: &str) -> (Option<&'static str>, &str) {
-    match text.split_once('@') {
-        Some(("ipv4" | "tcp4", rest)) => (Some("ipv4"), rest),
-        Some(("ipv6" | "tcp6", rest)) => (Some("ipv6"), rest),
-        Some(("tcp", rest)) => (None, rest),
-        _ => (None, text),
-    }
-}
-
-/// Converts an address from haproxy's format into a host and a port.
-pub(super) fn parse_address(text: &str, listener: u16) -> Option<(String, u16)> {
-    let (_, text) = split_family(text);
-    let (host, port) = split_port(text);
-    let port = match port {
-        None => listener,
-        Some(offset) if offset.starts_with(['+', '-']) => {
-            listener.checked_add_signed(offset.parse().ok()?)?
-        }
-        Some(port) => port.parse().ok()?,
-    };
-    let host = if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]")
-    } else {
-        host.to_owned()
-    };
-    // With an unspecified address, haproxy connects to the address that the client has used.
-    let is_usable = |endpoint: &Endpoint| !matches!(endpoint, Endpoint::Address(at) if at.ip().is_unspecified());
-    parse_endpoint(&format!("{host}:{port}"), None)
-        .filter(is_usable)
-        .map(|_| (host, port))
 }

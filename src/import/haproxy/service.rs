@@ -3,21 +3,24 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use super::super::line::Line;
-use super::super::options::Options;
-use super::super::report::{Report, Severity, contains};
-use super::super::services::Service;
-use super::super::words::{unique_name, valid_name};
+use chinthe_config::options as key;
+
 use super::health_check::{HealthCheck, Timeouts};
 use super::keywords::{
     self, ANY, BACK, BACK_CHECK, Context, FRONT, HEALTHCHECK, NO_ROUTING, Row, SERVER_WITH_VALUE,
     UNKNOWN,
 };
 use super::logs::is_log_server;
+use super::parameters::Parameters;
 use super::proxy::{CHECKS, Proxy};
-use super::server::{self, Parameters};
-use super::{Surroundings, access, bind, parse_duration};
-use chinthe_config::options as key;
+use super::surroundings::Surroundings;
+use super::values::parse_duration;
+use super::{access, bind, server};
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity, contains};
+use crate::input::words::{unique_name, valid_name};
+use crate::model::options::Options;
+use crate::model::services::Service;
 
 /// Without this timeout, haproxy waits until the kernel gives up after about two minutes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
-use super::super::host::Host;
-use super::super::line::Line;
-use super::super::report::{Report, Severity, contains};
-use super::super::words::{Format, VARIABLE, Word, split_words};
+use crate::input::host::Host;
+use crate::input::line::Line;
+use crate::input::report::{Report, Severity, contains};
+use crate::input::words::{Format, VARIABLE, Word, split_words};
 
 const SECTIONS: &str = "global defaults frontend backend listen peers resolvers userlist mailers cache program \
                         http-errors ring log-forward log-profile fcgi-app crt-store traces acme healthcheck";

@@ -98,7 +98,7 @@ fn is_in_writable_directory(file: &Path) -> bool {
 }
 
 /// Why chinthe would refuse to run a command, as far as this machine shows it.
-pub(super) fn flaw(command: &[String], host: Host<'_>) -> Option<&'static str> {
+pub(crate) fn flaw(command: &[String], host: Host<'_>) -> Option<&'static str> {
     command.iter().enumerate().find_map(|(index, word)| {
         // Of the arguments, only scripts count.
         (host.file)(word)
@@ -108,7 +108,7 @@ pub(super) fn flaw(command: &[String], host: Host<'_>) -> Option<&'static str> {
 }
 
 /// The words of a command and the lines of the scripts that it names, without comments.
-pub(super) fn code_of(command: &[String], host: Host<'_>) -> String {
+pub(crate) fn code_of(command: &[String], host: Host<'_>) -> String {
     let words = command.iter().flat_map(|word| word.split_whitespace());
     let scripts: Vec<String> = words
         .filter_map(host.file)
@@ -123,7 +123,7 @@ pub(super) fn code_of(command: &[String], host: Host<'_>) -> String {
 
 /// Whether a command shows that it needs root: by the permissions of its program, by the programs
 /// that it runs, or by the files that it writes.
-pub(super) fn needs_root(command: &[String], host: Host<'_>) -> bool {
+pub(crate) fn needs_root(command: &[String], host: Host<'_>) -> bool {
     let is_private = command
         .first()
         .and_then(|program| (host.file)(program))

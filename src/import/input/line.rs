@@ -5,57 +5,57 @@ use super::words::{Word, quote};
 
 /// Keywords that are not converted: severity, explanation, and the keywords, separated by spaces. A
 /// keyword that ends in `*` stands for all keywords that start so.
-pub(super) type Unconverted = [(Severity, &'static str, &'static str)];
+pub(crate) type Unconverted = [(Severity, &'static str, &'static str)];
 
 /// A keyword with its arguments. In keepalived.conf a brace ends it, too, so several can have the
 /// same number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Line {
+pub(crate) struct Line {
     /// Starts at 1.
-    pub(super) number: usize,
+    pub(crate) number: usize,
     /// Never empty.
-    pub(super) words: Vec<Word>,
+    pub(crate) words: Vec<Word>,
     /// In keepalived.conf: the lines in the braces that follow.
-    pub(super) block: Option<Vec<Line>>,
+    pub(crate) block: Option<Vec<Line>>,
     /// In haproxy.cfg: a variable of the line whose value is unknown.
-    pub(super) unknown_variable: Option<String>,
+    pub(crate) unknown_variable: Option<String>,
 }
 
 impl Line {
     /// The word at `index`, or an empty text.
-    pub(super) fn word(&self, index: usize) -> &str {
+    pub(crate) fn word(&self, index: usize) -> &str {
         self.words.get(index).map_or("", |word| &word.text)
     }
 
-    pub(super) fn keyword(&self) -> &str {
+    pub(crate) fn keyword(&self) -> &str {
         self.word(0)
     }
 
-    pub(super) fn argument(&self) -> &str {
+    pub(crate) fn argument(&self) -> &str {
         self.word(1)
     }
 
     /// The lines in the block.
-    pub(super) fn children(&self) -> &[Line] {
+    pub(crate) fn children(&self) -> &[Line] {
         self.block.as_deref().unwrap_or_default()
     }
 
     /// The words after the first `count`.
-    pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &str> {
+    pub(crate) fn after(&self, count: usize) -> impl Iterator<Item = &str> {
         self.words.iter().skip(count).map(|word| word.text.as_str())
     }
 
-    pub(super) fn quote(&self) -> String {
+    pub(crate) fn quote(&self) -> String {
         quote(&self.words)
     }
 
     /// Reports the line with its words and a reason.
-    pub(super) fn remark(&self, severity: Severity, reason: &str, report: &mut Report) {
+    pub(crate) fn remark(&self, severity: Severity, reason: &str, report: &mut Report) {
         report.add(self.number, severity, format!("{}: {reason}", self.quote()));
     }
 
     /// Explains why the line is not converted. `table` has the explanation for its keyword.
-    pub(super) fn report_unconverted(&self, table: &Unconverted, report: &mut Report) {
+    pub(crate) fn report_unconverted(&self, table: &Unconverted, report: &mut Report) {
         let row = table
             .iter()
             .find(|(_, _, keywords)| contains(keywords, self.keyword()));

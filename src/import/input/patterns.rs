@@ -11,7 +11,7 @@ use super::words::raw_byte;
 const BYTES: &str = "(?-u)";
 
 /// An expression that matches exactly `text`.
-pub(super) fn literal(text: &str) -> String {
+pub(crate) fn literal(text: &str) -> String {
     let escape = |c: char| {
         raw_byte(c).map_or_else(
             || Pattern::escape(&c.to_string()),
@@ -23,7 +23,7 @@ pub(super) fn literal(text: &str) -> String {
 
 /// Converts an expression into chinthe's syntax. `None` if that is impossible, as for back
 /// references.
-pub(super) fn from_pcre(text: &str) -> Option<String> {
+pub(crate) fn from_pcre(text: &str) -> Option<String> {
     let mut out = String::new();
     let mut rest = text;
     let mut is_in_class = false;

@@ -54,18 +54,18 @@ pub enum Severity {
 /// Collects the remarks on one keepalived.conf, or on the files of one haproxy. Line numbers
 /// continue from one file to the next.
 #[derive(Debug, Default)]
-pub(super) struct Report {
+pub(crate) struct Report {
     /// The position of this report among all reports.
-    pub(super) file: usize,
+    pub(crate) file: usize,
     /// The path of each file, and the number of lines in the files before it.
-    pub(super) paths: Vec<(String, usize)>,
+    pub(crate) paths: Vec<(String, usize)>,
     /// A set, because several services can inherit a line.
-    pub(super) lines: BTreeSet<ReportLine>,
+    pub(crate) lines: BTreeSet<ReportLine>,
 }
 
 impl Report {
     /// A report on `files`, each a path and its text.
-    pub(super) fn new(file: usize, files: &[(String, String)]) -> Self {
+    pub(crate) fn new(file: usize, files: &[(String, String)]) -> Self {
         let mut paths = Vec::new();
         let mut before = 0;
         for (path, text) in files {
@@ -81,7 +81,7 @@ impl Report {
 
     /// The path of the file that has `line`, and the line's number in that file. 0 is the first
     /// file.
-    pub(super) fn locate(&self, line: usize) -> (&str, usize) {
+    pub(crate) fn locate(&self, line: usize) -> (&str, usize) {
         let file = self
             .paths
             .iter()
@@ -90,7 +90,7 @@ impl Report {
         file.map_or(("", line), |(path, before)| (path, line - before))
     }
 
-    pub(super) fn add(&mut self, line: usize, severity: Severity, text: impl Into<String>) {
+    pub(crate) fn add(&mut self, line: usize, severity: Severity, text: impl Into<String>) {
         // Control characters of an imported file must not reach the terminal.
         let text = text.into().replace(char::is_control, "\u{fffd}");
         let (file, line) = self.locate(line);
@@ -102,26 +102,26 @@ impl Report {
         });
     }
 
-    pub(super) fn repaired(&mut self, line: usize, text: impl Into<String>) {
+    pub(crate) fn repaired(&mut self, line: usize, text: impl Into<String>) {
         self.add(line, Severity::Repaired, text);
     }
 
-    pub(super) fn for_operator(&mut self, line: usize, text: impl Into<String>) {
+    pub(crate) fn for_operator(&mut self, line: usize, text: impl Into<String>) {
         self.add(line, Severity::ToDo, text);
     }
 
-    pub(super) fn left_out(&mut self, line: usize, text: impl Into<String>) {
+    pub(crate) fn left_out(&mut self, line: usize, text: impl Into<String>) {
         self.add(line, Severity::LeftOut, text);
     }
 
-    pub(super) fn note(&mut self, line: usize, text: impl Into<String>) {
+    pub(crate) fn note(&mut self, line: usize, text: impl Into<String>) {
         self.add(line, Severity::Note, text);
     }
 }
 
 /// Whether `keyword` is one of the `keywords`, which are separated by spaces. `vrrp_garp_*` stands
 /// for all keywords that start with `vrrp_garp_`.
-pub(super) fn contains(keywords: &str, keyword: &str) -> bool {
+pub(crate) fn contains(keywords: &str, keyword: &str) -> bool {
     keywords
         .split_whitespace()
         .any(|known| match known.strip_suffix('*') {

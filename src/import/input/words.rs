@@ -7,38 +7,38 @@ use std::str::Chars;
 const MAX_QUOTE: usize = 70;
 
 /// In a word of haproxy.cfg, these characters of private use are around the name of a variable.
-pub(super) const VARIABLE: [char; 2] = ['\u{f800}', '\u{f801}'];
+pub(crate) const VARIABLE: [char; 2] = ['\u{f800}', '\u{f801}'];
 
 /// A byte from `\x80` to `\xff` is stored as this character of private use plus its value. So it
 /// differs from a letter.
 const RAW_BYTES: u32 = 0xf700;
 
 /// The byte that an escape such as `\xff` has named.
-pub(super) fn raw_byte(c: char) -> Option<u8> {
+pub(crate) fn raw_byte(c: char) -> Option<u8> {
     u8::try_from(u32::from(c).checked_sub(RAW_BYTES)?).ok()
 }
 
 /// The bytes that a word stands for.
-pub(super) fn bytes(text: &str) -> Vec<u8> {
+pub(crate) fn bytes(text: &str) -> Vec<u8> {
     text.chars()
         .flat_map(|c| raw_byte(c).map_or_else(|| c.to_string().into_bytes(), |byte| vec![byte]))
         .collect()
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Word {
+pub(crate) struct Word {
     /// The text without its quotes.
-    pub(super) text: String,
+    pub(crate) text: String,
     /// In a quoted word, a brace has no special meaning.
-    pub(super) is_quoted: bool,
+    pub(crate) is_quoted: bool,
     /// Whether the quotes are typographic ones, as copied from a web page.
-    pub(super) has_typographic_quotes: bool,
+    pub(crate) has_typographic_quotes: bool,
 }
 
 /// The rules for comments and backslashes. A double quote inside double quotes can always be
 /// escaped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     /// A line of keepalived.conf. A backslash is an ordinary character.
     Keepalived,
     /// A command in keepalived.conf. After a backslash, the next character loses its special
@@ -60,7 +60,7 @@ impl Format {
 }
 
 /// Splits a line. A quoted text ends with the line if its closing quote is missing.
-pub(super) fn split_words(line: &str, format: Format) -> Vec<Word> {
+pub(crate) fn split_words(line: &str, format: Format) -> Vec<Word> {
     let mut words = Vec::new();
     let mut rest = line.chars().peekable();
     while let Some(&first) = rest.peek() {
@@ -185,7 +185,7 @@ fn is_typographic_quote(c: char) -> bool {
 }
 
 /// The words as a remark quotes them, shortened if necessary.
-pub(super) fn quote(words: &[Word]) -> String {
+pub(crate) fn quote(words: &[Word]) -> String {
     let text = words
         .iter()
         .map(|word| word.text.as_str())
@@ -203,7 +203,7 @@ pub(super) fn quote(words: &[Word]) -> String {
 }
 
 /// A valid name for the configuration: other characters become `-`.
-pub(super) fn valid_name(text: &str) -> String {
+pub(crate) fn valid_name(text: &str) -> String {
     let replace = |c: char| {
         if c.is_ascii_alphanumeric() || matches!(c, '_' | '.') {
             c
@@ -220,7 +220,7 @@ pub(super) fn valid_name(text: &str) -> String {
 }
 
 /// `name`, or `name` with a number if it is taken.
-pub(super) fn unique_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String {
+pub(crate) fn unique_name(name: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let start: String = name.chars().take(50).collect();
     let numbered = (2..).map(|number| format!("{start}-{number}"));
     std::iter::once(name.to_owned())

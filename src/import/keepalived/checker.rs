@@ -4,15 +4,19 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use super::super::line::{Line, Unconverted};
-use super::super::options::Options;
-use super::super::patterns::from_pcre;
-use super::super::report::Severity::{Decide, ToDo};
-use super::super::report::{Report, contains};
-use super::super::services::Service;
-use super::super::value::{cell, list, step, step_with};
-use super::{parse_seconds, script, virtual_server};
 use chinthe_config::options::{self as key, Setting};
+
+use super::script;
+use super::unconverted::remark;
+use super::values::parse_seconds;
+use crate::input::line::{Line, Unconverted};
+use crate::input::patterns::from_pcre;
+use crate::input::report::Severity::{Decide, ToDo};
+use crate::input::report::{Report, contains};
+use crate::model::options::Options;
+use crate::model::services::Service;
+use crate::model::toml_lines::is_valid_check;
+use crate::model::value::{cell, list, step, step_with};
 
 pub(super) const OTHER_CHECK: &str = "chinthe has no health check that does the same";
 
@@ -84,7 +88,7 @@ pub(super) fn read(
         .flat_map(|child| std::iter::once(child).chain(child.children()))
     {
         if !is_known(statement.keyword()) {
-            virtual_server::remark(statement, OTHERS, service, report);
+            remark(statement, OTHERS, service, report);
         }
     }
     let hosts: Vec<&Line> = block
@@ -101,7 +105,7 @@ pub(super) fn read(
         None => checker.read(block, server, report),
     };
     if let Err(statement) =
-        outcome.and_then(|()| checker.options.is_valid_check().then_some(()).ok_or(block))
+        outcome.and_then(|()| is_valid_check(&checker.options).then_some(()).ok_or(block))
     {
         service.remark(
             statement.number,

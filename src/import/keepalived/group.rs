@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::super::line::Line;
-use super::super::report::Report;
-use super::super::report::Severity::{LeftOut, Note};
-use super::super::words::valid_name;
-use super::{Instance, KeepalivedFile, TrackedScript, instance, script};
+use super::file::{Instance, KeepalivedFile, TrackedScript};
+use super::{instance, script};
+use crate::input::line::Line;
+use crate::input::report::Report;
+use crate::input::report::Severity::{LeftOut, Note};
+use crate::input::words::valid_name;
 
 /// Puts instances into a group. The first one gets what the group itself tracks and runs.
 pub(super) fn read(block: &Line, node: &mut KeepalivedFile, report: &mut Report) {

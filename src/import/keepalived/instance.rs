@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_config::{accepts, is_interface};
+use chinthe_config::{accepts, is_interface, options as key};
 
-use super::super::line::{Line, Unconverted};
-use super::super::report::Report;
-use super::super::report::Severity::{LeftOut, Note, Repaired};
-use super::super::value::Value;
-use super::super::words::valid_name;
+use super::file::{Instance, Script, TrackedScript};
 use super::script;
-use super::{Instance, Script, TrackedScript, parse_seconds, parse_weight, read_version};
-use chinthe_config::options as key;
+use super::values::{parse_host, parse_seconds, parse_weight, read_version, without_prefix};
+use crate::input::line::{Line, Unconverted};
+use crate::input::report::Report;
+use crate::input::report::Severity::{LeftOut, Note, Repaired};
+use crate::input::words::valid_name;
+use crate::model::value::Value;
 
 /// Length of the password in VRRP version 2. keepalived ignores the rest.
 const MAX_PASSWORD: usize = 8;
@@ -245,13 +245,6 @@ fn add_advertised(advertised: &mut Vec<IpAddr>, address: &Line, report: &mut Rep
     advertised.push(host);
 }
 
-/// Parses an address that a node can have.
-pub(super) fn parse_host(text: &str) -> Option<IpAddr> {
-    text.parse::<IpAddr>()
-        .ok()
-        .filter(|ip| !ip.is_unspecified() && !ip.is_multicast())
-}
-
 /// The state at the start has no effect in chinthe.
 fn read_state<'s>(statement: &'s Line, report: &mut Report) -> &'s str {
     let state = statement.argument();
@@ -382,11 +375,6 @@ fn add_address(
         addresses.push((address.to_owned(), None));
         addresses.len() - 1
     }))
-}
-
-/// The address without its prefix length.
-pub(in super::super) fn without_prefix(address: &str) -> &str {
-    address.split('/').next().unwrap_or(address)
 }
 
 /// The blocks that list what an instance or a group tracks.

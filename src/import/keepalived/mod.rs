@@ -1,95 +1,27 @@
 //! Reads keepalived.conf: the scripts and VRRP instances of one node.
 
 mod checker;
+mod file;
 mod group;
 mod instance;
 mod routes;
 mod script;
 mod syntax;
+mod unconverted;
+mod values;
 mod variables;
 mod virtual_server;
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::time::Duration;
-
 use chinthe_config::is_interface;
-use chinthe_core::Weight;
 
-use super::line::{Line, Unconverted};
-use super::report::Report;
-use super::report::Severity::{LeftOut, Note};
-use super::services::Service;
-use super::value::Value;
-use super::words::Word;
+use self::values::read_version;
+use crate::input::line::{Line, Unconverted};
+use crate::input::report::Report;
+use crate::input::report::Severity::{LeftOut, Note};
 
-pub(super) use instance::without_prefix;
-pub(super) use script::{checks_process, without_signal};
-
-/// The file of one node.
-#[derive(Debug, Default)]
-pub(super) struct KeepalivedFile {
-    /// `router_id` and its line.
-    pub(super) router_id: Option<(String, usize)>,
-    pub(super) scripts: Vec<Script>,
-    pub(super) instances: Vec<Instance>,
-    /// `virtual_server`.
-    pub(super) services: Vec<Service>,
-}
-
-/// `vrrp_script`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Script {
-    pub(super) name: String,
-    pub(super) line: usize,
-    /// Program and arguments. Empty if something is watched instead.
-    pub(super) command: Vec<String>,
-    /// The option `process`, `interface` or `file`, with its value.
-    pub(super) watched: Option<(&'static str, String)>,
-    pub(super) interval: Duration,
-    pub(super) timeout: Option<Duration>,
-    pub(super) rise: u32,
-    pub(super) fall: u32,
-    pub(super) weight: Weight,
-}
-
-/// `vrrp_instance`.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Instance {
-    pub(super) name: String,
-    pub(super) line: usize,
-    pub(super) interface: String,
-    pub(super) priority: u8,
-    pub(super) preempt: bool,
-    pub(super) preempt_delay: Option<Duration>,
-    pub(super) vrid: Option<u8>,
-    pub(super) version: u8,
-    pub(super) advertisement_interval: Option<Duration>,
-    /// At most as long as keepalived uses it.
-    pub(super) password: Option<String>,
-    pub(super) source: Option<IpAddr>,
-    pub(super) peers: Vec<IpAddr>,
-    /// The addresses in advertisements, and the interface for them.
-    pub(super) advertised: Vec<IpAddr>,
-    pub(super) advertised_on: String,
-    /// Valid addresses for a VIP, with a prefix length if the file has one.
-    pub(super) addresses: Vec<String>,
-    /// The entries of `routes`.
-    pub(super) routes: Vec<Value>,
-    pub(super) tracked_scripts: Vec<TrackedScript>,
-    pub(super) group: Option<String>,
-    /// The commands of `notify`, `notify_master` and so on, by their keyword.
-    pub(super) notify: BTreeMap<String, Vec<String>>,
-}
-
-/// An entry of `track_script`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct TrackedScript {
-    pub(super) name: String,
-    pub(super) line: usize,
-    /// Replaces the weight of the script.
-    pub(super) weight: Option<Weight>,
-}
+pub(crate) use self::file::{Instance, KeepalivedFile, Script};
+pub(crate) use self::script::{checks_process, without_signal};
+pub(crate) use self::values::without_prefix;
 
 const BLOCKS: &Unconverted = &[
     (
@@ -226,45 +158,4 @@ fn read_globals(
             _ => statement.report_unconverted(GLOBALS, report),
         }
     }
-}
-
-fn read_version(statement: &Line, default: u8) -> u8 {
-    match statement.argument() {
-        "2" => 2,
-        "3" => 3,
-        _ => default,
-    }
-}
-
-/// Parses seconds such as `2` or `0.25`, rounded down to milliseconds. Zero is not valid.
-fn parse_seconds(text: &str) -> Option<Duration> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let is_number = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
-    if whole.is_empty() || !is_number(whole) || !is_number(fraction) {
-        return None;
-    }
-    let milliseconds = format!("{:0<3}", fraction.get(..fraction.len().min(3))?)
-        .parse::<u64>()
-        .ok()?;
-    let whole = whole
-        .parse::<u64>()
-        .ok()
-        .filter(|whole| *whole <= 1_000_000)?;
-    Some(Duration::from_millis(whole * 1000 + milliseconds)).filter(|duration| !duration.is_zero())
-}
-
-/// Parses the words after the keyword `weight`: `2`, `-2` or `2 reverse`.
-fn parse_weight(words: &[Word]) -> Option<Weight> {
-    let weight = words
-        .first()?
-        .text
-        .parse::<i16>()
-        .ok()
-        .filter(|weight| (-254..=254).contains(weight))?;
-    let reverse = match &words[1..] {
-        [] => false,
-        [word] if matches!(&*word.text, "reverse" | "noreverse") => word.text == "reverse",
-        _ => return None,
-    };
-    Some(Weight { weight, reverse })
 }

@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
-use super::super::line::Line;
-use super::super::report::Report;
-use super::super::value::{Value, cell};
-use super::Instance;
-use super::instance::{parse_host, without_prefix};
 use chinthe_config::{IpNet, MAX_ROUTES};
+
+use super::file::Instance;
+use super::values::{parse_host, without_prefix};
+use crate::input::line::Line;
+use crate::input::report::Report;
+use crate::model::value::{Value, cell};
 
 /// A line of `virtual_routes`.
 #[derive(Default)]

@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
-use super::super::line::Line;
-use super::super::report::Severity::{Decide, LeftOut, Note};
-use super::super::report::{Report, contains};
-use super::super::words::{Format, Word, split_words};
-use super::{Script, Weight, parse_seconds, parse_weight};
+use chinthe_core::Weight;
+
+use super::file::Script;
+use super::values::{parse_seconds, parse_weight};
+use crate::input::line::Line;
+use crate::input::report::Severity::{Decide, LeftOut, Note};
+use crate::input::report::{Report, contains};
+use crate::input::words::{Format, Word, split_words};
 
 /// The keywords of a script that are converted. No other one is read.
 pub(super) const SETTINGS: &str = "script interval timeout weight rise fall";
@@ -241,7 +244,7 @@ fn read_command(words: &[Word]) -> (Vec<String>, bool) {
 ///
 /// The result is `None` if the script stays as it is. Otherwise it has whether the replacement
 /// finds the same processes.
-pub(in super::super) fn without_signal(script: &Script) -> Option<(Script, bool)> {
+pub(crate) fn without_signal(script: &Script) -> Option<(Script, bool)> {
     let name = checked_process(&script.command)?;
     let words: Vec<&str> = script
         .command
@@ -335,7 +338,7 @@ fn checked_process(command: &[String]) -> Option<String> {
 }
 
 /// Whether a command only checks that a process exists.
-pub(in super::super) fn checks_process(command: &[String]) -> bool {
+pub(crate) fn checks_process(command: &[String]) -> bool {
     checked_process(command).is_some()
 }
 

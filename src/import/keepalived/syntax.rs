@@ -1,9 +1,9 @@
 //! The syntax of keepalived.conf: statements made of words, with blocks in braces.
 
-use super::super::line::Line;
-use super::super::report::Report;
-use super::super::words::{Format, Word, quote, split_words};
 use super::variables::Variables;
+use crate::input::line::Line;
+use crate::input::report::Report;
+use crate::input::words::{Format, Word, quote, split_words};
 
 /// More than twice the depth of valid files.
 const MAX_DEPTH: usize = 16;

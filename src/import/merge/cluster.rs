@@ -6,29 +6,29 @@ use std::path::Path;
 
 use chinthe_config::{MAX_SHARED_PORTS, is_name, options as key};
 
-use super::host::Host;
-use super::keepalived::{KeepalivedFile, Script, without_prefix};
-use super::options::Options;
-use super::report::{Report, Severity, contains};
-use super::services::{Backend, Service, merge_services};
 use super::vips::{DEFAULT_PRIORITY, Vip, VipMerger};
-use super::words::valid_name;
+use crate::input::host::Host;
+use crate::input::report::{Report, Severity, contains};
+use crate::input::words::valid_name;
+use crate::keepalived::{KeepalivedFile, Script, without_prefix};
+use crate::model::options::Options;
+use crate::model::services::{Backend, Service, merge_services};
 
 /// The content of the new configuration.
 #[derive(Debug)]
-pub(super) struct Cluster {
-    pub(super) name: String,
-    pub(super) seeds: Vec<IpAddr>,
-    pub(super) nodes: Vec<(String, IpAddr)>,
+pub(crate) struct Cluster {
+    pub(crate) name: String,
+    pub(crate) seeds: Vec<IpAddr>,
+    pub(crate) nodes: Vec<(String, IpAddr)>,
     /// Options of `[proxy]` and `[log]`.
-    pub(super) globals: Options,
-    pub(super) checks: Vec<Script>,
-    pub(super) vips: Vec<Vip>,
-    pub(super) services: Vec<Service>,
+    pub(crate) globals: Options,
+    pub(crate) checks: Vec<Script>,
+    pub(crate) vips: Vec<Vip>,
+    pub(crate) services: Vec<Service>,
 }
 
 /// The first `reports` are those of `nodes`, in the same order.
-pub(super) fn combine(
+pub(crate) fn combine(
     nodes: &[KeepalivedFile],
     proxies: Vec<(Vec<Service>, Options)>,
     host: Host<'_>,
@@ -185,7 +185,7 @@ fn peers(nodes: &[KeepalivedFile]) -> impl Iterator<Item = IpAddr> {
         .copied()
 }
 
-pub(super) fn file_name(path: &str) -> &str {
+pub(crate) fn file_name(path: &str) -> &str {
     Path::new(path)
         .file_name()
         .and_then(|name| name.to_str())

@@ -6,48 +6,48 @@ use std::time::Duration;
 
 use chinthe_core::Weight;
 
-use super::host::{Host, code_of, flaw, needs_root};
-use super::keepalived::{
+use crate::input::host::{Host, code_of, flaw, needs_root};
+use crate::input::report::{Report, Severity};
+use crate::input::words::{unique_name, valid_name};
+use crate::keepalived::{
     Instance, KeepalivedFile, Script, checks_process, without_prefix, without_signal,
 };
-use super::report::{Report, Severity};
-use super::words::{unique_name, valid_name};
 
 /// The highest effective priority.
 const MAX_PRIORITY: i16 = 254;
 
 /// The priority of nodes that a VIP doesn't name.
-pub(super) const DEFAULT_PRIORITY: i16 = 100;
+pub(crate) const DEFAULT_PRIORITY: i16 = 100;
 
 /// `[[vip]]`.
 #[derive(Debug)]
-pub(super) struct Vip {
-    pub(super) name: String,
-    pub(super) addresses: Vec<String>,
+pub(crate) struct Vip {
+    pub(crate) name: String,
+    pub(crate) addresses: Vec<String>,
     /// The name of each node that has the VIP, with its instance. Never empty.
-    pub(super) instances: Vec<(String, Instance)>,
-    pub(super) is_on_all_nodes: bool,
-    pub(super) track: Vec<Track>,
-    pub(super) peers: Vec<IpAddr>,
+    pub(crate) instances: Vec<(String, Instance)>,
+    pub(crate) is_on_all_nodes: bool,
+    pub(crate) track: Vec<Track>,
+    pub(crate) peers: Vec<IpAddr>,
 }
 
 impl Vip {
     /// The instance of the first node. Its settings apply where the nodes can't differ.
-    pub(super) fn first(&self) -> &Instance {
+    pub(crate) fn first(&self) -> &Instance {
         &self.instances[0].1
     }
 }
 
 /// An entry of `track`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Track {
+pub(crate) struct Track {
     /// `service` or `check`.
-    pub(super) key: &'static str,
-    pub(super) name: String,
-    pub(super) weight: Weight,
+    pub(crate) key: &'static str,
+    pub(crate) name: String,
+    pub(crate) weight: Weight,
 }
 
-pub(super) struct VipMerger<'a> {
+pub(crate) struct VipMerger<'a> {
     /// Names of the nodes.
     names: &'a [String],
     /// Names of the services that replace haproxy.
@@ -59,7 +59,7 @@ pub(super) struct VipMerger<'a> {
 }
 
 impl<'a> VipMerger<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         names: &'a [String],
         services: Vec<String>,
         host: Host<'a>,
@@ -77,7 +77,7 @@ impl<'a> VipMerger<'a> {
     /// Returns the VIPs and the checks that they track.
     ///
     /// Instances of different nodes are the same VIP if they have an address or the name in common.
-    pub(super) fn merge(
+    pub(crate) fn merge(
         mut self,
         nodes: &[KeepalivedFile],
         seeds: &[IpAddr],

@@ -5,17 +5,16 @@ use std::collections::BTreeMap;
 use chinthe_config as config;
 use chinthe_config::options::{self as key, Setting};
 
-use super::toml_text::options_text;
 use super::value::Value;
 
 /// Values by the option's path in the table of options: `service.check.interval`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Options(BTreeMap<&'static str, Value>);
+pub(crate) struct Options(BTreeMap<&'static str, Value>);
 
 impl Options {
     /// Sets an option. Returns whether chinthe accepts the value; otherwise the option keeps its
     /// previous one.
-    pub(super) fn set(
+    pub(crate) fn set(
         &mut self,
         key: impl Into<&'static Setting>,
         value: impl Into<Value>,
@@ -30,18 +29,18 @@ impl Options {
     }
 
     /// Sets an option to the decimal number in a word of an imported file.
-    pub(super) fn set_number(&mut self, key: impl Into<&'static Setting>, word: &str) -> bool {
+    pub(crate) fn set_number(&mut self, key: impl Into<&'static Setting>, word: &str) -> bool {
         word.parse()
             .is_ok_and(|number| self.set(key, Value::Integer(number)))
     }
 
     /// Sets the `steps` of the health check, unless there are none.
-    pub(super) fn set_steps(&mut self, steps: Vec<Value>) -> bool {
+    pub(crate) fn set_steps(&mut self, steps: Vec<Value>) -> bool {
         steps.is_empty() || self.set(key::SERVICE_CHECK_STEPS, Value::List(steps))
     }
 
     /// Adds texts to the end of a list. Returns whether chinthe accepts the result.
-    pub(super) fn append(&mut self, key: impl Into<&'static Setting>, texts: &[String]) -> bool {
+    pub(crate) fn append(&mut self, key: impl Into<&'static Setting>, texts: &[String]) -> bool {
         let setting = key.into();
         let mut items = match self.get(setting) {
             Some(Value::List(known)) => known.clone(),
@@ -51,12 +50,12 @@ impl Options {
         self.set(setting, Value::List(items))
     }
 
-    pub(super) fn get(&self, key: impl Into<&'static Setting>) -> Option<&Value> {
+    pub(crate) fn get(&self, key: impl Into<&'static Setting>) -> Option<&Value> {
         self.0.get(key.into().path)
     }
 
     /// The value of an option, if it is a text.
-    pub(super) fn text(&self, key: impl Into<&'static Setting>) -> Option<&str> {
+    pub(crate) fn text(&self, key: impl Into<&'static Setting>) -> Option<&str> {
         match self.get(key)? {
             Value::Text(text) => Some(text),
             _ => None,
@@ -64,23 +63,16 @@ impl Options {
     }
 
     /// Whether an option has this value.
-    pub(super) fn is(&self, key: impl Into<&'static Setting>, value: impl Into<Value>) -> bool {
+    pub(crate) fn is(&self, key: impl Into<&'static Setting>, value: impl Into<Value>) -> bool {
         self.get(key) == Some(&value.into())
     }
 
-    pub(super) fn remove(&mut self, key: impl Into<&'static Setting>) -> Option<Value> {
+    pub(crate) fn remove(&mut self, key: impl Into<&'static Setting>) -> Option<Value> {
         self.0.remove(key.into().path)
     }
 
-    /// Whether the options of `service.check` fit together.
-    pub(super) fn is_valid_check(&self) -> bool {
-        let service = "[cluster]\nname = \"x\"\nseeds = []\n[[service]]\nname = \"x\"\nlisten = [\"0.0.0.0:80\"]\n";
-        let check = self.clone().take(key::SERVICE_CHECK);
-        config::parse(&format!("{service}{}", options_text("service", &check)), "").is_ok()
-    }
-
     /// Removes and returns the options in a table.
-    pub(super) fn take(&mut self, table: impl Into<&'static Setting>) -> Self {
+    pub(crate) fn take(&mut self, table: impl Into<&'static Setting>) -> Self {
         let path = table.into().path;
         let is_below = |option: &str| {
             option
@@ -95,21 +87,21 @@ impl Options {
     }
 
     /// The options that `other` has with the same values.
-    pub(super) fn common(mut self, other: &Self) -> Self {
+    pub(crate) fn common(mut self, other: &Self) -> Self {
         self.0
             .retain(|path, value| other.0.get(path) == Some(value));
         self
     }
 
     /// The options that `other` doesn't have with the same values.
-    pub(super) fn without(mut self, other: &Self) -> Self {
+    pub(crate) fn without(mut self, other: &Self) -> Self {
         self.0
             .retain(|path, value| other.0.get(path) != Some(value));
         self
     }
 
     /// Adds the options of `other`, which replace existing ones.
-    pub(super) fn extend(&mut self, other: Self) {
+    pub(crate) fn extend(&mut self, other: Self) {
         self.0.extend(other.0);
     }
 }

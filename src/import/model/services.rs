@@ -4,65 +4,66 @@ use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use super::options::Options;
-use super::report::{Report, Severity};
-use super::value::Value;
 use chinthe_config::options::{self as key, NEVER};
+
+use super::options::Options;
+use super::value::Value;
+use crate::input::report::{Report, Severity};
 
 /// The default port of chinthe's admin server.
 const ADMIN_PORT: u16 = 7781;
 
 /// A service with its backends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Service {
+pub(crate) struct Service {
     /// Name of the `frontend` or `listen` section, or a made-up one.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Position of the report on its files.
-    pub(super) file: usize,
+    pub(crate) file: usize,
     /// Line of the section.
-    pub(super) line: usize,
+    pub(crate) line: usize,
     /// The sections: `frontend myweb, backend web-servers`.
-    pub(super) origin: String,
+    pub(crate) origin: String,
     /// Never empty.
-    pub(super) listen: Vec<Listener>,
+    pub(crate) listen: Vec<Listener>,
     /// All options of `[[service]]` except `name` and `listen`.
-    pub(super) options: Options,
-    pub(super) backends: Vec<Backend>,
+    pub(crate) options: Options,
+    pub(crate) backends: Vec<Backend>,
     /// The service is disabled if there are any.
-    pub(super) decisions: Vec<Decision>,
+    pub(crate) decisions: Vec<Decision>,
 }
 
 /// Something that protects the service and can't be carried over.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Decision {
-    pub(super) line: usize,
+pub(crate) struct Decision {
+    pub(crate) line: usize,
     /// A quote of the file.
-    pub(super) subject: String,
-    pub(super) reason: String,
+    pub(crate) subject: String,
+    pub(crate) reason: String,
 }
 
 /// An address of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Listener {
-    pub(super) address: SocketAddr,
+pub(crate) struct Listener {
+    pub(crate) address: SocketAddr,
     /// Whether the address follows from an IPv6 address that also accepts IPv4. Another service may
     /// have it explicitly.
-    pub(super) is_implied: bool,
+    pub(crate) is_implied: bool,
 }
 
 /// `server`, or `real_server`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Backend {
-    pub(super) name: String,
-    pub(super) is_checked: bool,
+pub(crate) struct Backend {
+    pub(crate) name: String,
+    pub(crate) is_checked: bool,
     /// The other options of `[[service.backend]]`, and those of its health check, with the paths of
     /// `service.check`.
-    pub(super) options: Options,
+    pub(crate) options: Options,
 }
 
 impl Backend {
     /// `None` for a backend with a host name.
-    pub(super) fn socket_address(&self) -> Option<SocketAddr> {
+    pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
         self.options
             .text(key::SERVICE_BACKEND_ADDRESS)?
             .parse()
@@ -73,7 +74,7 @@ impl Backend {
 impl Service {
     /// A service without addresses and backends. It has the defaults of haproxy for the options
     /// that are always written.
-    pub(super) fn new(file: usize, line: usize, origin: String) -> Self {
+    pub(crate) fn new(file: usize, line: usize, origin: String) -> Self {
         let mut options = Options::default();
         options.set(key::SERVICE_BALANCE, "roundrobin");
         options.set(key::SERVICE_CHECK_TYPE, "tcp");
@@ -95,7 +96,7 @@ impl Service {
 
     /// Sets the timeout to connect, and those of idle clients and backends. Without one, they stay
     /// connected.
-    pub(super) fn set_timeouts(
+    pub(crate) fn set_timeouts(
         &mut self,
         connect: Duration,
         client: Option<Duration>,
@@ -110,7 +111,7 @@ impl Service {
 
     /// Moves what all health checks have in common from the backends to the service. Other backends
     /// stay without a check.
-    pub(super) fn share_checks(&mut self) {
+    pub(crate) fn share_checks(&mut self) {
         let mut checks = Vec::new();
         for backend in &mut self.backends {
             let mut check = backend.options.take(key::SERVICE_CHECK);
@@ -156,7 +157,7 @@ impl Service {
     }
 
     /// Makes all backends but the first one backups. Those that were backups before come last.
-    pub(super) fn use_one_backend_at_a_time(&mut self) {
+    pub(crate) fn use_one_backend_at_a_time(&mut self) {
         self.backends
             .sort_by_key(|backend| backend.options.get(key::SERVICE_BACKEND_BACKUP).is_some());
         for backend in self.backends.iter_mut().skip(1) {
@@ -164,16 +165,16 @@ impl Service {
         }
     }
 
-    pub(super) fn is_udp(&self) -> bool {
+    pub(crate) fn is_udp(&self) -> bool {
         self.options.get(key::SERVICE_PROTOCOL).is_some()
     }
 
-    pub(super) fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         self.decisions.is_empty() && !self.options.is(key::SERVICE_ENABLED, false)
     }
 
     /// Reports that `subject` is not carried over. [`Severity::Decide`] disables the service.
-    pub(super) fn remark(
+    pub(crate) fn remark(
         &mut self,
         line: usize,
         severity: Severity,
@@ -221,7 +222,7 @@ fn tests_role(check: &Options) -> bool {
 }
 
 /// Combines the services of all files.
-pub(super) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> Vec<Service> {
+pub(crate) fn merge_services(services: Vec<Service>, reports: &mut [Report]) -> Vec<Service> {
     let mut merged: Vec<Service> = Vec::new();
     for service in services {
         let Some(known) = merged.iter_mut().find(|known| known.name == service.name) else {

@@ -8,7 +8,7 @@ use toml_writer::{ToTomlKey, TomlStringBuilder, TomlWrite};
 
 /// Is displayed as TOML, on one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Boolean(bool),
     Integer(i128),
     Text(String),
@@ -18,25 +18,25 @@ pub(super) enum Value {
 }
 
 /// A key of a table, with its value.
-pub(super) type Cell = (String, Value);
+pub(crate) type Cell = (String, Value);
 
-pub(super) fn cell(key: &str, value: impl Into<Value>) -> Cell {
+pub(crate) fn cell(key: &str, value: impl Into<Value>) -> Cell {
     (key.to_owned(), value.into())
 }
 
 /// A list of texts.
-pub(super) fn list(items: impl IntoIterator<Item: Display>) -> Value {
+pub(crate) fn list(items: impl IntoIterator<Item: Display>) -> Value {
     let texts = items.into_iter().map(|item| Value::Text(item.to_string()));
     Value::List(texts.collect())
 }
 
 /// An entry of a health check's `steps`.
-pub(super) fn step(key: &str, value: &str) -> Value {
+pub(crate) fn step(key: &str, value: &str) -> Value {
     step_with(key, value, [])
 }
 
 /// An entry of `steps` with further cells, such as `negate = true`.
-pub(super) fn step_with(
+pub(crate) fn step_with(
     key: &str,
     value: impl Into<Value>,
     further: impl IntoIterator<Item = Cell>,
@@ -46,7 +46,7 @@ pub(super) fn step_with(
 
 impl Value {
     /// This text, or all texts in this list or table.
-    pub(super) fn texts(&self) -> Vec<&str> {
+    pub(crate) fn texts(&self) -> Vec<&str> {
         match self {
             Self::Boolean(_) | Self::Integer(_) => Vec::new(),
             Self::Text(text) => vec![text],
@@ -76,7 +76,7 @@ impl Display for Value {
 }
 
 /// A cell as `key = value`. The key has quotes where it needs them.
-pub(super) fn assignment((key, value): &Cell) -> String {
+pub(crate) fn assignment((key, value): &Cell) -> String {
     format!("{} = {value}", key.as_str().to_toml_key())
 }
 

@@ -1,0 +1,142 @@
+//! The steps of an import, from the texts of the files to the validated result.
+
+use chinthe_config::{self as config, Failure, LARGEST_FILE};
+use thiserror::Error;
+
+use crate::input::host::Host;
+use crate::input::report::{Report, ReportLine, Severity};
+use crate::merge::cluster;
+use crate::{haproxy, keepalived, toml_text};
+
+const NAME_FILES: &str = "name configuration files of keepalived and haproxy";
+
+/// A converted configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Imported {
+    /// The configuration. [`config::parse`] accepts it.
+    pub toml: String,
+    /// The names of the VIPs in the configuration.
+    pub vips: Vec<String>,
+    /// Remarks on the imported files, ordered by file and line.
+    pub report: Vec<ReportLine>,
+}
+
+impl Imported {
+    /// Whether everything that had an effect was carried over.
+    pub fn is_complete(&self) -> bool {
+        self.report
+            .iter()
+            .all(|line| line.severity < Severity::LeftOut)
+    }
+}
+
+/// Why no configuration could be made.
+#[derive(Debug, Error)]
+#[error("{failure}")]
+pub struct ImportError {
+    /// What is wrong, and the next step.
+    pub failure: Failure,
+    /// Remarks on the imported files. Empty if the files were not read.
+    pub report: Vec<ReportLine>,
+}
+
+impl From<Failure> for ImportError {
+    fn from(failure: Failure) -> Self {
+        Self {
+            failure,
+            report: Vec::new(),
+        }
+    }
+}
+
+/// The keywords of health checks that are carried over: those of keepalived.conf, and those of
+/// haproxy.cfg. Each is a row of words that one line has in this order, such as
+/// `tcp-check expect rstring`.
+pub fn check_keywords() -> [Vec<String>; 2] {
+    [keepalived::check_keywords(), haproxy::check_keywords()]
+}
+
+/// Converts the files of one or several nodes. Each file is a name and its text.
+///
+/// Each file of keepalived is that of one node. Those of haproxy are one configuration, as with
+/// `haproxy -f`, until a proxy occurs again: that begins the configuration of another node.
+pub fn import<'n>(
+    keepalived: &[(String, String)],
+    haproxy: &[(String, String)],
+    host: impl Into<Host<'n>>,
+) -> Result<Imported, ImportError> {
+    let host = host.into();
+    if keepalived.is_empty() && haproxy.is_empty() {
+        return Err(Failure::new("no file to import", NAME_FILES).into());
+    }
+    let files = || keepalived.iter().chain(haproxy);
+    if let Some((file, text)) = files().find(|(_, text)| text.len() > LARGEST_FILE) {
+        let message = format!(
+            "{file} is too large: {} bytes, at most {LARGEST_FILE} are allowed",
+            text.len()
+        );
+        return Err(Failure::new(message, NAME_FILES).into());
+    }
+    if let Some(failure) = files().find_map(|(file, text)| find_placeholder(file, text)) {
+        return Err(failure.into());
+    }
+    let mut reports = Vec::new();
+    let mut nodes = Vec::new();
+    let mut proxies = Vec::new();
+    for file in keepalived.chunks(1) {
+        let mut report = Report::new(reports.len(), file);
+        nodes.push(keepalived::read(&file[0].1, &mut report));
+        reports.push(report);
+    }
+    for (files, repeated) in haproxy::split_by_node(haproxy) {
+        let mut report = Report::new(reports.len(), files);
+        if let Some(section) = repeated {
+            let text = format!(
+                "read as the configuration of another node, because `{section}` occurs again"
+            );
+            report.for_operator(0, text);
+        }
+        proxies.push(haproxy::read(files, host, &mut report));
+        reports.push(report);
+    }
+    let cluster = cluster::combine(&nodes, proxies, host, &mut reports);
+    let report = reports
+        .iter()
+        .flat_map(|report| &report.lines)
+        .cloned()
+        .collect();
+    if cluster.vips.is_empty() && cluster.services.is_empty() {
+        let message = "nothing to import: the files contain neither a virtual IP nor a TCP service with a backend";
+        return Err(ImportError {
+            failure: Failure::new(message, NAME_FILES),
+            report,
+        });
+    }
+    let toml = toml_text::write(&cluster, &reports);
+    if let Err(problems) = config::parse(&toml, "the result") {
+        let message = format!("the files do not make a valid configuration:\n{problems}");
+        return Err(ImportError {
+            failure: Failure::new(message, NAME_FILES),
+            report,
+        });
+    }
+    let vips = cluster.vips.iter().map(|vip| vip.name.clone()).collect();
+    Ok(Imported { toml, vips, report })
+}
+
+/// Finds the placeholders of Jinja, Go templates, ERB and similar engines.
+fn find_placeholder(file: &str, text: &str) -> Option<Failure> {
+    let engines = [("{{", "}}"), ("{%", "%}"), ("<%", "%>"), ("<--", "-->")];
+    text.lines().zip(1..).find_map(|(line, number)| {
+        let line = line.split(['#', '!']).next().unwrap_or(line);
+        engines.iter().find_map(|(start, end)| {
+            let from = line.find(start)?;
+            let length = line[from..].find(end)? + end.len();
+            let found = line[from..from + length].replace(char::is_control, "\u{fffd}");
+            let message = format!(
+                "{file}:{number} has a placeholder, `{found}`: this is a template, not a configuration"
+            );
+            Some(Failure::new(message, "import the file that is made from it, as it is on a node"))
+        })
+    })
+}

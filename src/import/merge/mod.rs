@@ -1,0 +1,4 @@
+//! Combines the files of several nodes into one cluster with its VIPs.
+
+pub(crate) mod cluster;
+pub(crate) mod vips;
