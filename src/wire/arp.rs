@@ -9,7 +9,7 @@
 
 use std::net::Ipv4Addr;
 
-use super::AddressUse;
+use crate::ip::AddressUse;
 use chinthe_core::Mac;
 
 /// The length of each packet.

@@ -10,7 +10,7 @@
 
 use std::net::Ipv6Addr;
 
-use super::AddressUse;
+use crate::ip::AddressUse;
 use chinthe_core::Mac;
 
 /// The destination MAC address of announcements: all nodes, RFC 2464 section 7.
@@ -170,7 +170,7 @@ fn checksum(source: Ipv6Addr, destination: Ipv6Addr, message: &[u8]) -> u16 {
     bytes.extend((message.len() as u32).to_be_bytes());
     bytes.extend([0, 0, 0, ICMPV6]);
     bytes.extend(message);
-    super::checksum(&bytes)
+    crate::ip::checksum(&bytes)
 }
 
 #[cfg(test)]

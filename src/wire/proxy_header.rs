@@ -49,8 +49,8 @@ pub fn version_2(addresses: Option<(SocketAddr, SocketAddr)>) -> Vec<u8> {
     } else {
         [PROXY, 0x21, 0, 36]
     });
-    header.extend(super::octets(client.ip()));
-    header.extend(super::octets(target.ip()));
+    header.extend(crate::ip::octets(client.ip()));
+    header.extend(crate::ip::octets(target.ip()));
     header.extend(client.port().to_be_bytes());
     header.extend(target.port().to_be_bytes());
     header

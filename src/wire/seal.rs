@@ -150,7 +150,7 @@ impl Route {
     fn hash(self) -> [u8; ROUTE] {
         let mut hasher = blake3::Hasher::new();
         for ip in [self.from, self.to] {
-            hasher.update(&super::to_ipv6(ip).octets());
+            hasher.update(&crate::ip::to_ipv6(ip).octets());
         }
         array(hasher.finalize().as_bytes())
     }

@@ -9,7 +9,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::{beacon, checksum, octets};
+use crate::beacon;
+use crate::ip::{checksum, octets};
 
 /// The destination port.
 pub const PORT: u16 = beacon::PORT;

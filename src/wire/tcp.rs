@@ -2,7 +2,7 @@
 
 use chinthe_core::TcpConnection;
 
-use super::{checksum, octets};
+use crate::ip::{checksum, octets};
 
 const TCP: u8 = 6;
 const HEADER_LENGTH: u8 = 20;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use super::octets;
+use crate::ip::octets;
 
 /// The number of VRRP in the IP header.
 pub const PROTOCOL: u8 = 112;
@@ -49,12 +49,12 @@ impl Advertisement {
         message.extend(self.addresses.iter().copied().flat_map(octets));
         let checksum = if self.version == 2 {
             message.extend(self.password.unwrap_or_default());
-            super::checksum(&message)
+            crate::ip::checksum(&message)
         } else {
             // keepalived expects the pseudo-header for IPv4, too, unlike RFC 9568. Its order
             // doesn't change the sum.
             let length = (message.len() as u16).to_be_bytes();
-            super::checksum(
+            crate::ip::checksum(
                 &[
                     &octets(from)[..],
                     &octets(to),

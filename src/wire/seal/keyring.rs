@@ -10,7 +10,7 @@ use super::{
     CLUSTER, Channel, DatagramKind, HEADER, INCARNATION, MAX_DATAGRAM, OVERHEAD, Route, SENDER,
     VERSION, nonce, parts, sender_of,
 };
-use crate::secret_id;
+use crate::ids::secret_id;
 use chinthe_core::{Incarnation, MemberId};
 
 /// The cluster's secrets, from which all keys are derived. All clones have the same ones, also
