@@ -20,8 +20,10 @@
 //!
 //! Only the driver's thread reads the sockets, and no call blocks.
 
-pub mod gossip;
+mod identity;
 mod sockets;
+
+pub mod gossip;
 pub mod vrrp;
 
 use std::collections::BTreeMap;
@@ -33,13 +35,13 @@ use std::time::Duration;
 
 use chinthe_config::Failure;
 use chinthe_core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Message, Time};
-use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Reject, Route, SavedEnvelope};
+use chinthe_wire::seal::{Channel, Envelope, Opened, Reject, Route, SavedEnvelope};
 use chinthe_wire::{member_id, message};
 
 use self::sockets::{BeaconSockets, UnicastSocket};
 
-/// The port of all datagrams except beacons.
-pub const PORT: u16 = 7780;
+pub use self::identity::Identity;
+pub use self::sockets::PORT;
 
 /// This node sends to no more addresses than this.
 const MAX_ADDRESSES: usize = 128;
@@ -105,34 +107,6 @@ pub enum Received {
     Gossip(Vec<u8>, SocketAddr),
     /// A message of the forwarder on the node with this address.
     Connections(IpAddr, Vec<u8>),
-}
-
-/// What the other nodes know this node by.
-pub struct Identity {
-    /// The node's name.
-    pub name: String,
-    /// Where the other nodes reach this node.
-    pub address: SocketAddr,
-    /// The cluster's name.
-    pub cluster: String,
-    /// The keys that seal the datagrams.
-    pub keyring: Keyring,
-    /// Random, and new at every start.
-    pub incarnation: Incarnation,
-    /// Random, and new at every start. Only this node can recognize the challenges that it sends.
-    pub cookies: [u8; 32],
-}
-
-impl Identity {
-    fn envelope(&self, channel: Channel) -> Envelope {
-        Envelope::new(
-            self.keyring.clone(),
-            channel,
-            member_id(&self.name),
-            self.incarnation,
-            self.cookies,
-        )
-    }
 }
 
 impl Peers {

@@ -15,6 +15,9 @@ use chinthe_config::Failure;
 use chinthe_wire::beacon;
 use chinthe_wire::seal::MAX_DATAGRAM;
 
+/// The port of all datagrams except beacons.
+pub const PORT: u16 = 7780;
+
 /// Bytes for datagrams that are not read yet. The kernel's default is too small for the
 /// resignations from 300 VIPs.
 const RECEIVE_BUFFER: usize = 512 << 10;

@@ -6,6 +6,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::*;
 use chinthe_core::{Resignation, VipId};
+use chinthe_wire::seal::Keyring;
 
 const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
 const NOW: Time = Time::from_nanos(1_000_000_000_000);

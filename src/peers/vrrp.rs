@@ -120,7 +120,7 @@ impl VrrpSocket {
 
     /// The checksum covers the source address, which the kernel chooses.
     fn source_towards(&self, to: IpAddr) -> io::Result<IpAddr> {
-        let to = SocketAddr::new(to, super::PORT);
+        let to = SocketAddr::new(to, crate::sockets::PORT);
         let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
         socket.bind_device(Some(self.interface.as_bytes()))?;
         socket.connect(&to.into())?;

@@ -38,7 +38,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{Notify, mpsc, watch};
 
-use crate::Identity;
+use crate::identity::Identity;
 use chinthe_wire::seal::{Channel, Reject};
 
 pub use self::codec::fuzz;

@@ -13,7 +13,7 @@ use super::directory::{Directory, MAX_GENERATION};
 use super::instance::{self, Failure, InstanceExit};
 use super::transport::{SealedChannel, lock};
 use super::{Report, Reporter, Shared};
-use crate::Identity;
+use crate::identity::Identity;
 
 /// Returns the time in milliseconds since the epoch.
 pub(super) type WallClock = Box<dyn Fn() -> u64 + Send + Sync>;
