@@ -1,17 +1,10 @@
 //! What a node reports: one status model, the admin server that shows it, and metrics, logs and
 //! traces.
+//!
+//! A module imports only from those that are declared before it.
 
-pub mod admin;
+mod runtime;
 pub mod status;
 pub mod telemetry;
 
-/// Runs the future of an HTTP client in a runtime of its own. Fails if that can't start.
-fn block_on<T>(work: impl Future<Output = T>) -> std::io::Result<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    let result = runtime.block_on(tokio::task::LocalSet::new().run_until(work));
-    // Unlike a drop of the runtime, this doesn't wait for a DNS lookup that is still running.
-    runtime.shutdown_background();
-    Ok(result)
-}
+pub mod admin;

@@ -348,7 +348,7 @@ fn no_answer(target: &ServerAddress) -> ClientError {
 /// Runs a future in a runtime of its own.
 fn run<T>(work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
     let hint = "this host may have no free file descriptors or memory";
-    crate::block_on(work)
+    crate::runtime::block_on(work)
         .map_err(|error| Failure::new(format!("cannot start the client: {error}"), hint))?
 }
 

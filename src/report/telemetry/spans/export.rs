@@ -59,7 +59,7 @@ impl HttpClient for BlockingClient {
 /// Sends one request to the collector, and blocks until the response. Each request has its own
 /// connection, because traces are rare.
 fn send(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-    crate::block_on(async { timeout(TIMEOUT, exchange(request)).await })??
+    crate::runtime::block_on(async { timeout(TIMEOUT, exchange(request)).await })??
 }
 
 async fn exchange(request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
