@@ -10,18 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-use serde::{Deserialize, Serialize};
-
-use crate::netlink::{forward_rules, octets};
+use crate::netlink::forward_rules::{
+    self, Condition, DroppingChain, ESTABLISHED, Field, NEW, TRANSLATED,
+};
+use crate::netlink::octets;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::interfaces::{self, Interface};
 use chinthe_config::{Announce, Config, Service};
 use chinthe_core::paths::addresses_at;
-
-/// The bits of nftables' `ct state` (established, new), and those of `ct status` for SNAT and DNAT.
-pub(crate) const ESTABLISHED: u32 = 1 << 1;
-const NEW: u32 = 1 << 3;
-const TRANSLATED: u32 = 1 << 4 | 1 << 5;
 
 /// Whether a firewall lets clients through.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,63 +29,6 @@ pub enum Admission {
     Uncertain,
     /// A rule accepts the clients' packets.
     Admitted,
-}
-
-/// The firewall program that has created a chain, guessed from the names of the chains.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants are names of programs")]
-pub enum Manager {
-    Ufw,
-    Firewalld,
-    Docker,
-    Iptables,
-    Nftables,
-}
-
-/// A forward chain that drops all packets that no rule accepts.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DroppingChain {
-    /// Family, table and chain, as `nft` takes them.
-    pub name: String,
-    /// The program that manages the chain. A permanent rule has to be added with its commands.
-    pub manager: Manager,
-    /// The table's address family: the kernel's number for `inet`, `ip` or `ip6`.
-    pub(crate) family: u8,
-    /// For each rule that accepts packets: the conditions of the jumps that lead to it, followed by
-    /// its own.
-    pub(crate) accepting: Vec<Vec<Condition>>,
-}
-
-/// One condition of a firewall rule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Condition {
-    /// The first bytes of a field, after applying `mask`, lie between `first` and `last`. With
-    /// `is_negated` they lie outside.
-    Range {
-        field: Field,
-        /// The bits to compare. An empty mask means all bits.
-        mask: Vec<u8>,
-        first: Vec<u8>,
-        last: Vec<u8>,
-        is_negated: bool,
-    },
-    Unknown,
-}
-
-/// A property of a packet, with the bytes that the kernel compares.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Field {
-    InputName,
-    OutputName,
-    InputIndex,
-    OutputIndex,
-    Family,
-    Protocol,
-    /// The IP header from this offset on.
-    Header(u32),
-    DestinationPort,
-    State,
-    Status,
 }
 
 /// An imagined packet of a forwarded connection, against which the firewall's rules are evaluated.

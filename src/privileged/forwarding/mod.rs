@@ -23,7 +23,7 @@
 
 mod conntrack;
 mod expected;
-pub(crate) mod firewall;
+mod firewall;
 mod limits;
 mod process;
 mod protocol;
@@ -47,9 +47,9 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
-pub use self::firewall::{
-    Admission, DroppingChain, ForwardFirewall, Manager, Obstruction, exit_towards,
-};
+pub use crate::netlink::forward_rules::{DroppingChain, Manager};
+
+pub use self::firewall::{Admission, ForwardFirewall, Obstruction, exit_towards};
 pub use self::settings::{conntrack_setting, missing_for};
 
 pub use self::protocol::{

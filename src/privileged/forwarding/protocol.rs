@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::firewall::DroppingChain;
+use crate::netlink::forward_rules::DroppingChain;
 use chinthe_core::Transfers;
 
 /// What the forwarder has to do.

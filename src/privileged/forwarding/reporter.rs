@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crate::launcher::channel::{Channel, encode};
-use crate::netlink::forward_rules;
+use crate::netlink::forward_rules::{self, DroppingChain};
 
-use super::firewall::DroppingChain;
 use super::protocol::{ForwarderReport, ForwarderState, Missing};
 use super::reconciler::Reconciler;
 

@@ -20,6 +20,7 @@
 
 pub mod channel;
 mod children;
+pub(crate) mod decoy;
 pub mod files;
 pub mod log;
 pub mod privileges;

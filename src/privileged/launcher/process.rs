@@ -22,12 +22,12 @@ use tokio::time::{Instant, timeout};
 
 use super::channel::{Channel, Received, async_socket};
 use super::children::{Child, Helpers};
+use super::decoy::decoy_address;
 use super::files::{FileStore, FilesDigest, from_memory_file, to_memory_file};
 use super::privileges::helper_ids;
 use super::program::{CHILDREN, DECOYS, FILES, Program, block_signals, installed_path};
 use super::scope::Scope;
 use super::{Reply, Request, Role, Signals, ignore, log};
-use crate::guard::firewall::ring::decoy_address;
 use crate::netlink::Version;
 use chinthe_wire::vrrp;
 

@@ -74,11 +74,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use crate::clock::now;
 use crate::guard::kernel::LOOPBACK;
+use crate::launcher::decoy::{UNUSED_PORT, decoy_address};
 use crate::netlink::keeper::{Group, Keeper};
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, OUTPUT, Operation, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
@@ -124,9 +125,6 @@ const LAST_TTL: u8 = 136;
 /// route, where routers decrement its TTL too. If it then looked like a client's packet, it would
 /// circle forever.
 pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
-/// A TCP port on which only the decoy listens. `tproxy` looks for a packet's connection, and then
-/// for a listener. Given this port, it can't find a service's listener by mistake.
-const UNUSED_PORT: u16 = 7780;
 /// How long the ring's rules admit replies to a path check of this node. The check waits for 0.4 s
 /// at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
@@ -135,17 +133,6 @@ const CHECK_LIFETIME: Duration = Duration::from_secs(1);
 const ADMISSION_LIFETIME: Duration = Duration::from_secs(600);
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
-
-/// The address of the decoy: a listener that gets no packets, and only lets `tproxy` tell "no
-/// connection" from "another program's connection". No machine has this address. The launcher opens
-/// the decoy, so that it outlasts guards and daemons.
-pub(crate) fn decoy_address(version: Version) -> SocketAddr {
-    (
-        spread_check::foreign_address(version.any_address()),
-        UNUSED_PORT,
-    )
-        .into()
-}
 
 /// The TTL of a packet on the first node of a ring.
 pub(crate) const fn first_ttl(steps: u8) -> u8 {
