@@ -2,7 +2,8 @@
 //!
 //! This crate has the commands. `src/README.md` has the map of all crates.
 
-pub mod cli;
 mod doctor;
+
+pub mod cli;
 #[doc(hidden)]
 pub mod fuzzing;

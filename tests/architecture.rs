@@ -110,68 +110,159 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
 }
 
 #[test]
-fn the_modules_of_the_node_import_only_from_earlier_ones() {
-    assert_imports_point_one_way("src/node/lib.rs", "crate::");
-}
-
-#[test]
-fn the_modules_of_the_core_import_only_from_earlier_ones() {
-    assert_imports_point_one_way("src/core/lib.rs", "crate::");
-}
-
-#[test]
-fn the_modules_of_the_proxy_import_only_from_earlier_ones() {
-    assert_imports_point_one_way("src/proxy/lib.rs", "crate::");
+fn the_modules_of_each_crate_with_directories_import_only_from_earlier_ones() {
+    let is_root = |path: &PathBuf| path.ends_with("lib.rs");
+    let has_directories = |root: &PathBuf| {
+        let mut modules = declared_modules(root).into_iter();
+        modules.any(|module| root.with_file_name(module).is_dir())
+    };
+    let files = sources(Path::new("src")).into_iter();
+    let roots: Vec<PathBuf> = files.filter(is_root).filter(has_directories).collect();
+    assert!(roots.contains(&"src/core/lib.rs".into()), "{roots:?}");
+    let wrong = roots.iter().flat_map(|root| wrong_imports(root, &[]));
+    assert_none(&wrong.collect::<Vec<_>>());
 }
 
 #[test]
 fn the_modules_of_the_guard_import_only_from_earlier_ones() {
-    assert_imports_point_one_way("src/privileged/guard/mod.rs", "crate::guard::");
+    let root = Path::new("src/privileged/guard/mod.rs");
+    assert_none(&wrong_imports(root, &["guard"]));
 }
 
-/// The order of the modules is that of their root file, and their paths begin with `prefix`. Tests
-/// and links in comments don't count.
-fn assert_imports_point_one_way(root_file: &str, prefix: &str) {
-    let root_file = Path::new(root_file);
-    let directory = root_file.parent().expect("a file in a directory");
-    let root = fs::read_to_string(root_file).expect("the root file");
-    let lines = root.lines().map(|line| {
-        line.trim_start_matches("pub ")
-            .trim_start_matches("pub(crate) ")
+#[test]
+fn an_import_is_found_in_each_of_its_spellings() {
+    for (code, expected) in [
+        ("use crate::{a, b::{C, d as e}};", "a b::C b::d"),
+        ("use crate::{\n    a::*,\n    b,\n};", "a::* b"),
+        ("let value = crate::ReExport::new();", "ReExport::new"),
+        ("for x in super::super::a::all() {}", "a::all"),
+        ("use super::{B, super::a};", "directory::B a"),
+        ("use self::super::super::a;", "a"),
+        ("use crate as root; use crate::a;", " a"),
+        ("pub(crate) struct A(pub(in super::super) u8);", ""),
+        ("/// [`crate::A`]\nmod tests {\n    use crate::A;\n}", ""),
+    ] {
+        let paths = imports(code, &["directory", "file"]);
+        let paths: Vec<String> = paths.iter().map(|path| path.join("::")).collect();
+        assert_eq!(paths.join(" "), expected, "{code}");
+    }
+}
+
+fn assert_none(wrong_imports: &[String]) {
+    assert!(
+        wrong_imports.is_empty(),
+        "a module may import only from those that its root file declares before it, and not from that file:\n{}",
+        wrong_imports.join("\n")
+    );
+}
+
+/// The modules with files of their own that `root_file` declares, in its order, without tests.
+fn declared_modules(root_file: &Path) -> Vec<String> {
+    let text = fs::read_to_string(root_file).expect("the root file");
+    let words = tokens(&text);
+    let names = words.windows(3).filter_map(|words| match words {
+        ["mod", name, ";"] if *name != "tests" => Some((*name).to_owned()),
+        _ => None,
     });
-    let order: Vec<&str> = lines
-        .filter_map(|line| line.strip_prefix("mod ")?.strip_suffix(';'))
-        .collect();
-    for path in sources(directory) {
-        let name = path.with_extension("");
-        if path == root_file || name.iter().any(|part| part == "tests") {
-            continue;
-        }
+    names.collect()
+}
+
+/// Describes each import by which a module of `root_file` uses a later module, or that file itself.
+/// `root` is the path of that file's module in its crate.
+fn wrong_imports(root_file: &Path, root: &[&str]) -> Vec<String> {
+    let directory = root_file.parent().expect("a file in a directory");
+    let order = declared_modules(root_file);
+    let mut wrong = Vec::new();
+    for file in sources(directory) {
+        let name = file.with_extension("");
         let name = name.strip_prefix(directory).expect("a path below the root");
-        let module = name.iter().next().expect("a path below the root");
-        let rank = order
-            .iter()
-            .position(|known| module == *known)
-            .expect("a module of the root file");
-        let text = fs::read_to_string(&path).expect("source is UTF-8 text");
-        let depth = name.iter().count() - usize::from(name.ends_with("mod"));
-        assert!(
-            !(depth == 1 && text.contains("\nuse super::")),
-            "{} imports from the root file",
-            path.display()
-        );
-        let code = text.lines().take_while(|line| *line != "mod tests {");
-        let code = code.filter(|line| !line.trim_start().starts_with("//"));
-        for rest in code.flat_map(|line| line.split(prefix).skip(1)) {
-            let used = rest
-                .split(|c: char| !c.is_alphanumeric() && c != '_')
-                .next()
-                .unwrap_or_default();
-            assert!(
-                order[..=rank].contains(&used),
-                "{} imports `{prefix}{used}`",
-                path.display()
-            );
+        let parts = name.iter().filter_map(|part| part.to_str());
+        let parts: Vec<&str> = parts.filter(|part| *part != "mod").collect();
+        let is_own = |module: &String| parts.first() == Some(&module.as_str());
+        let rank = order.iter().position(is_own);
+        // The root file, tests and the files of other crates have no place in the order.
+        let Some(rank) = rank.filter(|_| !parts.contains(&"tests")) else {
+            continue;
+        };
+        let is_allowed = |used: &&str| order[..=rank].iter().any(|module| module == used);
+        let text = fs::read_to_string(&file).expect("source is UTF-8 text");
+        for path in imports(&text, &[root, &parts].concat()) {
+            let below_root = path.strip_prefix(root);
+            if below_root.is_some_and(|path| !path.first().is_some_and(is_allowed)) {
+                wrong.push(format!("{}: crate::{}", file.display(), path.join("::")));
+            }
         }
     }
+    wrong
+}
+
+/// The words and punctuation marks of a file, without comment lines and without its unit tests.
+fn tokens(text: &str) -> Vec<&str> {
+    let is_letter = |c: char| c.is_alphanumeric() || c == '_';
+    let code = text
+        .lines()
+        .take_while(|line| !line.ends_with("mod tests {"))
+        .map(str::trim)
+        .filter(|line| !line.starts_with("//"));
+    let mut tokens = Vec::new();
+    for mut rest in code {
+        while let Some(first) = rest.chars().next() {
+            let length = match first {
+                _ if rest.starts_with("::") => 2,
+                _ if is_letter(first) => rest.find(|c| !is_letter(c)).unwrap_or(rest.len()),
+                _ => first.len_utf8(),
+            };
+            tokens.push(&rest[..length]);
+            rest = rest[length..].trim_start();
+        }
+    }
+    tokens
+}
+
+/// The paths into its own crate that the file of `module` has, each from the root of the crate.
+fn imports<'a>(text: &'a str, module: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let tokens = tokens(text);
+    let mut paths = Vec::new();
+    let mut rest = &tokens[..];
+    while !rest.is_empty() {
+        rest = match rest {
+            ["pub", "(", ..] => {
+                let end = rest.iter().position(|token| *token == ")");
+                &rest[end.unwrap_or(rest.len())..]
+            }
+            ["crate" | "super" | "self", "::", ..] | ["crate" | "super", "as", ..] => {
+                read_paths(rest, module.to_vec(), &mut paths)
+            }
+            _ => &rest[1..],
+        };
+    }
+    paths
+}
+
+/// Continues `path` with the first of `tokens`, and adds the result to `paths`: one for each item
+/// in braces. Returns the remaining tokens.
+fn read_paths<'t, 'a>(
+    tokens: &'t [&'a str],
+    mut path: Vec<&'a str>,
+    paths: &mut Vec<Vec<&'a str>>,
+) -> &'t [&'a str] {
+    let (first, mut rest) = tokens.split_first().expect("a complete path");
+    match *first {
+        "{" => loop {
+            rest = match rest {
+                ["}", after @ ..] => return after,
+                [",", after @ ..] | ["as", _, after @ ..] => after,
+                _ => read_paths(rest, path.clone(), paths),
+            };
+        },
+        "crate" => path.clear(),
+        "super" => path.truncate(path.len().saturating_sub(1)),
+        "self" => {}
+        name => path.push(name),
+    }
+    if let ["::", after @ ..] = rest {
+        return read_paths(after, path, paths);
+    }
+    paths.push(path);
+    rest
 }
