@@ -81,6 +81,12 @@ impl Section {
             .collect()
     }
 
+    /// The names of the nodes that have a value of their own, with their positions.
+    pub(crate) fn node_names_at<T: FromScalar>(&self, key: Key<PerNode<T>>) -> Vec<At<String>> {
+        let nodes = self.nodes_at(key).into_iter();
+        nodes.map(|(name, _)| name).collect()
+    }
+
     /// The table `key`. A missing or wrong one has no entries.
     pub(crate) fn section(&self, key: Key<Table>) -> &Section {
         static EMPTY: Section = Section::new(0..0);

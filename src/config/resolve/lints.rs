@@ -287,28 +287,13 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
 /// their host names.
 fn lint_node_names(section: &Section, config: &Config, findings: &mut Findings<'_>) {
     let known = &config.cluster.nodes;
-    let names = section
-        .nodes_at(key::VIP_INTERFACE)
-        .into_iter()
-        .map(|(name, _)| name);
-    let names = names.chain(
-        section
-            .nodes_at(key::VIP_PRIORITY)
-            .into_iter()
-            .map(|(name, _)| name),
-    );
-    let names = names.chain(
-        section
-            .nodes_at(key::VIP_PREEMPT)
-            .into_iter()
-            .map(|(name, _)| name),
-    );
-    let names = names.chain(
-        section
-            .nodes_at(key::VIP_PREEMPT_DELAY)
-            .into_iter()
-            .map(|(name, _)| name),
-    );
+    let names = [
+        section.node_names_at(key::VIP_INTERFACE),
+        section.node_names_at(key::VIP_PRIORITY),
+        section.node_names_at(key::VIP_PREEMPT),
+        section.node_names_at(key::VIP_PREEMPT_DELAY),
+    ];
+    let names = names.into_iter().flatten();
     for name in names.filter(|name| !known.is_empty() && !known.contains_key(&name.value)) {
         let hint = match did_you_mean(&name.value, known.keys().map(String::as_str)) {
             Some(meant) => format!("did you mean `{meant}`?"),
