@@ -120,25 +120,15 @@ fn add_addresses(
         }
     }
     let written = SocketAddr::new(ip, first);
-    if parsed.is_none() {
-        let reason = format!("not an IP address; `listen` has {written} instead");
-        service.remark(
-            line,
-            Severity::Decide,
-            &format!("`{text}`"),
-            &reason,
-            report,
-        );
+    let reason = if parsed.is_none() {
+        format!("not an IP address; `listen` has {written} instead")
     } else if is_too_long {
-        let reason = format!("too many ports; `listen` only has {written}");
-        service.remark(
-            line,
-            Severity::Decide,
-            &format!("`{text}`"),
-            &reason,
-            report,
-        );
-    }
+        format!("too many ports; `listen` only has {written}")
+    } else {
+        return;
+    };
+    let quoted = format!("`{text}`");
+    service.remark(line, Severity::Decide, &quoted, &reason, report);
 }
 
 /// Splits an address in haproxy's format into the host in chinthe's format and the range of ports.

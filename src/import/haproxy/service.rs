@@ -542,15 +542,7 @@ fn service(
             );
         }
         if service.backends.is_empty() && service.is_enabled() {
-            let line = service.line;
-            let origin = service.origin.clone();
-            service.remark(
-                line,
-                Severity::Decide,
-                &origin,
-                "there is no server that can be used",
-                report,
-            );
+            service.disable("there is no server that can be used", report);
         }
         services.push(service);
         if !is_port_relative {

@@ -192,6 +192,12 @@ impl Service {
             self.decisions.push(decision);
         }
     }
+
+    /// Disables the service for a reason that concerns no single line.
+    pub(crate) fn disable(&mut self, reason: &str, report: &mut Report) {
+        let origin = self.origin.clone();
+        self.remark(self.line, Severity::Decide, &origin, reason, report);
+    }
 }
 
 /// Whether a health check asks for the role of a server in a well-known way. haproxy and keepalived
@@ -313,14 +319,6 @@ fn remove_taken_addresses(
     }
     if service.listen.is_empty() {
         service.listen = all;
-        let line = service.line;
-        let origin = service.origin.clone();
-        service.remark(
-            line,
-            Severity::Decide,
-            &origin,
-            "there is no free address to listen on",
-            report,
-        );
+        service.disable("there is no free address to listen on", report);
     }
 }
