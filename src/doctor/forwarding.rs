@@ -110,10 +110,7 @@ fn commands(ruleset: &Ruleset, obstruction: &Obstruction<'_>) -> Vec<String> {
     let chain = &obstruction.chain.name;
     let backends = BTreeSet::from_iter(&obstruction.backends);
     let final_rule = sources::final_rule(ruleset, chain);
-    let is_of_iptables = ruleset
-        .chains
-        .get(chain)
-        .is_some_and(|chain| chain.is_of_iptables);
+    let is_of_iptables = ruleset.is_of_iptables(chain);
     let mut commands = match obstruction.chain.manager {
         Manager::Ufw => ufw_commands(&backends),
         Manager::Firewalld => firewalld_commands(&backends),

@@ -105,7 +105,7 @@ pub(super) struct Chain {
     /// The hook of a base chain, such as `input`.
     pub(super) hook: Option<String>,
     pub(super) drops_by_default: bool,
-    pub(super) is_of_iptables: bool,
+    is_of_iptables: bool,
     pub(super) rules: Vec<Rule>,
 }
 
@@ -174,6 +174,12 @@ impl Ruleset {
             }
         }
         ruleset
+    }
+
+    /// Whether `iptables-save` has listed the chain with this name.
+    pub(super) fn is_of_iptables(&self, name: &str) -> bool {
+        let chain = self.chains.get(name);
+        chain.is_some_and(|chain| chain.is_of_iptables)
     }
 
     fn add_iptables(&mut self, table: &str, listing: &str) {

@@ -401,10 +401,7 @@ pub(super) fn example(
 ) -> Vec<String> {
     let ip = backend.ip();
     let port = backend.port();
-    let is_of_iptables = ruleset
-        .chains
-        .get(chain)
-        .is_some_and(|chain| chain.is_of_iptables);
+    let is_of_iptables = ruleset.is_of_iptables(chain);
     let is_of_ufw = is_of_iptables && ruleset.chains.contains_key("ip filter ufw-user-forward");
     let is_allowlist = limit == Limit::Allowlist;
     let mut lines = Vec::new();
