@@ -242,9 +242,9 @@ impl Proxy {
             counters.add_to(&mut sum, table.ids(), has_backends);
         }
         if has_backends {
-            let streaks = table.streaks.iter();
+            let streaks = table.streaks();
             sum.streaks = streaks
-                .filter_map(|(endpoint, streak)| Some((*endpoint, streak.get()?)))
+                .filter_map(|(endpoint, streak)| Some((endpoint, streak.get()?)))
                 .collect();
         }
         sum.proxied = sum.services.values().map(|service| service.active).sum();

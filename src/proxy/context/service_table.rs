@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
-use crate::counters::streak::Streaks;
+use crate::counters::streak::SharedStreak;
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::Load;
 use crate::limits::queue::Queue;
@@ -24,10 +24,8 @@ pub(crate) struct ServiceTable {
     services: Vec<ServicePlan>,
     shared: Vec<Arc<SharedService>>,
     sources: Vec<Arc<SourceCounts>>,
-    /// The open connections to each address of a backend, also to removed ones.
-    loads: BTreeMap<EndpointId, Arc<Load>>,
-    /// One entry for each of the `loads`.
-    pub(crate) streaks: Streaks,
+    /// Each address of a backend, also removed ones that have open connections.
+    endpoints: BTreeMap<EndpointId, SharedEndpoint>,
     /// Since when each service has had neither a usable nor an unchecked backend.
     unserved_since: Vec<Option<Time>>,
     pools_version: u64,
@@ -54,6 +52,13 @@ pub(crate) struct SharedService {
     pub(crate) unaccepted: Load,
     /// The accepted clients that wait for a place at a backend.
     pub(crate) backend_queue: Queue<Demand>,
+}
+
+/// What all workers share of one address of a backend.
+#[derive(Debug, Default)]
+struct SharedEndpoint {
+    load: Arc<Load>,
+    streak: Arc<SharedStreak>,
 }
 
 impl ServiceTable {
@@ -107,7 +112,7 @@ impl ServiceTable {
 
     /// Prepares `pools` for the workers, and updates since when each service is unserved.
     pub(crate) fn pool_table(&mut self, mut pools: Pools) -> PoolTable {
-        self.remove_unused_loads();
+        self.remove_unused_endpoints();
         let mut balanced = Vec::new();
         for position in 0..self.services.len() {
             let pool = pools
@@ -120,20 +125,25 @@ impl ServiceTable {
             balanced.push(pool);
         }
         self.pools_version += 1;
-        PoolTable::new(balanced, self.streaks.clone(), self.pools_version)
+        let streaks = self.streaks().map(|(id, streak)| (id, Arc::clone(streak)));
+        PoolTable::new(balanced, streaks.collect(), self.pools_version)
     }
 
     fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
-        self.streaks.entry(target.endpoint()).or_default();
-        Arc::clone(self.loads.entry(target.endpoint()).or_default())
+        let shared = self.endpoints.entry(target.endpoint()).or_default();
+        Arc::clone(&shared.load)
     }
 
-    /// Removes the loads that neither pools nor connections refer to. The addresses of a name can
+    pub(crate) fn streaks(&self) -> impl Iterator<Item = (EndpointId, &Arc<SharedStreak>)> {
+        let endpoints = self.endpoints.iter();
+        endpoints.map(|(id, shared)| (*id, &shared.streak))
+    }
+
+    /// Removes the endpoints that neither pools nor connections refer to. The addresses of a name can
     /// change without end.
-    fn remove_unused_loads(&mut self) {
-        self.loads.retain(|_, load| Arc::strong_count(load) > 1);
-        self.streaks
-            .retain(|endpoint, _| self.loads.contains_key(endpoint));
+    fn remove_unused_endpoints(&mut self) {
+        self.endpoints
+            .retain(|_, shared| Arc::strong_count(&shared.load) > 1);
     }
 
     /// Ids of all services, ordered by [`ServiceIndex`].
