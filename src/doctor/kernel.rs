@@ -263,6 +263,8 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
                 vip.addresses.iter().any(|address| address.ip.is_ipv6());
         }
     }
+    // A missing interface has no settings, and `interfaces` reports it.
+    has_ipv6.retain(|name, _| case.interfaces.iter().any(|known| known.name == **name));
     let routes = fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
     for (name, has_ipv6) in has_ipv6 {
         // The kernel uses the higher value.

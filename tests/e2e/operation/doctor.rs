@@ -134,7 +134,13 @@ fn a_host_without_mistakes_has_no_errors_before_and_after_the_start(sandbox: San
 
 fn a_wrong_interface_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
-    rewrite(&lab, "interface = \"eth1\"", "interface = \"eth7\"")?;
+    rewrite(
+        &lab,
+        "address = \"192.168.56.69\"\ninterface = \"eth1\"",
+        "address = \"fd56::69\"\ninterface = \"eth7\"",
+    )?;
+    let (_, text) = doctor(lab.node("ha1")?)?;
+    assert!(!text.contains("IPv6 is off"), "{text}");
     assert_finds(&lab, 1, "error", "this host has no interface `eth7`")
 }
 
