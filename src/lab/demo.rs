@@ -81,9 +81,9 @@ pub(super) fn run(lab: &Lab, backends: usize) -> Result<(), LabError> {
         .iter()
         .filter(|one| one.outcome.is_ok() && one.ended - one.started >= TCP_REPEAT)
         .count();
-    println!();
+    println!("\nA web server has died, a check has failed, and a node has lost its power.");
     if delayed > 0 {
-        println!("{delayed} requests began in an interruption: TCP repeated them after a second.");
+        println!("{delayed} requests began while the VIP moved, and were answered a second later.");
     }
     let answered = client.total().answered();
     let failed = client.total().failed();

@@ -8,6 +8,7 @@ use super::LabError;
 use super::arp_monitor::ArpMonitor;
 use super::client::{Client, ClientPlan};
 use super::cluster::Lab;
+use super::emulation::paced;
 use super::node::Node;
 use super::script::{Act, Action, Expectation, Line};
 use super::sessions::{Sessions, Survivors};
@@ -83,6 +84,8 @@ impl Runner {
             )));
         }
         self.monitor.check_double_answers()?;
+        self.print_requests();
+        println!("Two nodes never answered for the VIP at the same time.");
         Ok(self.summary(survivors))
     }
 
@@ -396,33 +399,51 @@ impl Runner {
         println!("{:6.2} s  {text}", self.began.elapsed().as_secs_f64());
     }
 
-    /// Counts requests from the first answer on, because there was no VIP before.
-    fn summary(&self, survivors: Option<Survivors>) -> String {
+    /// Prints what the client with the short connections has seen. It counts from the first answer
+    /// on, because there was no VIP before.
+    fn print_requests(&self) {
         let tally = |client: &Client| Some(client.tally(client.first_answer()?));
         let requests = self.client.as_ref().and_then(tally).unwrap_or_default();
-        let survivors = survivors.map(|Survivors { survived, all, longest_stall }| {
-            let stall = longest_stall.as_millis();
-            format!("{survived} of {all} open connections continued, with a pause of {stall} ms at most; ")
-        });
-        format!(
-            "{}{} takeovers, the longest in {} ms; {} of {} requests answered; two machines never answered {} for {} at the same time",
-            survivors.unwrap_or_default(),
-            self.takeovers.len(),
-            self.takeovers
-                .iter()
-                .max()
-                .copied()
-                .unwrap_or_default()
-                .as_millis(),
-            requests.answered(),
-            requests.answered() + requests.failed(),
-            if self.vip.is_ipv4() {
-                "ARP"
-            } else {
-                "neighbour discovery"
-            },
-            self.vip.ip()
-        )
+        let interval = paced(ClientPlan::of(self.vip).interval).as_millis();
+        let failed = requests.failed();
+        let all = requests.answered() + failed;
+        println!(
+            "\nMeanwhile, a client opened a new connection every {interval} ms, and never retried."
+        );
+        match (failed, self.takeovers.is_empty()) {
+            (0, _) => println!("All {all} got an answer."),
+            (_, true) => println!("{failed} of {all} got no answer within a second."),
+            (_, false) => println!(
+                "{failed} of {all} got no answer: during a failover, no node serves the VIP."
+            ),
+        }
+    }
+
+    /// The result in one sentence. It leaves out what the script has not tried.
+    fn summary(&self, survivors: Option<Survivors>) -> String {
+        let failovers = match self.takeovers.len() {
+            0 => None,
+            1 => Some("1 failover".to_owned()),
+            count => Some(format!("{count} failovers")),
+        };
+        let (result, pause) = match (survivors, failovers) {
+            (Some(open), failovers) => {
+                let through = failovers.map(|failovers| format!(" through {failovers}"));
+                let result = format!(
+                    "{} of {} open connections continued{}",
+                    open.survived,
+                    open.all,
+                    through.unwrap_or_default()
+                );
+                (result, open.longest_stall)
+            }
+            (None, Some(failovers)) => {
+                let gap = self.takeovers.iter().max().copied().unwrap_or_default();
+                (format!("the VIP served again after {failovers}"), gap)
+            }
+            (None, None) => return "all steps have succeeded.".into(),
+        };
+        format!("{result}; the longest pause was {} ms.", pause.as_millis())
     }
 }
 
