@@ -238,6 +238,9 @@ fn local_program_lines(listeners: &[SocketAddr]) -> Result<Vec<String>, Failure>
         lines.push(format!(
             "\n[[check]]\nname = \"port_{port}\"\ntype = \"tcp\"\nport = {port}"
         ));
+        // With the default interval, a stopped program would refuse clients for up to 6 s. The
+        // timeout stays long, because a slow program must not cost all nodes the VIP.
+        lines.push("interval = \"500ms\"\ntimeout = \"2s\"".into());
         lines.extend(address.is_ipv6().then(|| "address = \"::1\"".into()));
     }
     Ok(lines)

@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use chinthe_lab::{Node, Sandbox};
 use chinthe_privileged::launcher::privileges::User;
@@ -177,7 +178,7 @@ fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sa
         has_vip(ha1.machine())
     })?;
     drop(second);
-    Ok(lab.wait_for("ha1 to give it up", WAIT_TIMEOUT, || {
-        !has_vip(ha1.machine())
-    })?)
+    // Three checks at the default interval would take at least 4 s.
+    let limit = Duration::from_millis(3500);
+    Ok(lab.wait_for("ha1 to give it up", limit, || !has_vip(ha1.machine()))?)
 }
