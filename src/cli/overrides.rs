@@ -26,10 +26,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
 pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
     set_state(state, &arguments.state, arguments.force)?;
+    let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
     let Some(node) = &arguments.state.node else {
+        let (_, status) = admin::fetch_status(&target)?;
+        warn_of_last_backend(
+            &status,
+            arguments.state.backend.as_deref().unwrap_or_default(),
+        );
         return Ok(());
     };
-    let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
     report_connections(&target, node, arguments.wait)?;
     let (_, status) = admin::fetch_status(&target)?;
     let missing = status
@@ -43,6 +48,25 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
         ));
     }
     Ok(())
+}
+
+/// Warns of each service that has no usable backend besides the drained `SERVICE/BACKEND`.
+fn warn_of_last_backend(status: &Status, name: &str) {
+    let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
+    for service in &status.services {
+        let (drained, others): (Vec<_>, Vec<_>) = service
+            .backends
+            .iter()
+            .partition(|backend| backend.name == backend_name);
+        let is_affected = [&*service.name, "*"].contains(&service_name) && !drained.is_empty();
+        if is_affected && !others.iter().any(|backend| backend.usable) {
+            let service = &service.name;
+            print_error(&format!(
+                "warning: `{service}` has no usable backend left, so it serves no new clients\n\
+                 hint: `chinthe ready {service}/{backend_name}` puts this one back\n"
+            ));
+        }
+    }
 }
 
 pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {

@@ -15,6 +15,7 @@ use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones),
+    test_fn!(only_the_drain_of_the_last_usable_backend_prints_a_warning),
     test_fn!(health_checks_continue_in_drain_and_stop_in_maint),
     test_fn!(after_maint_a_backend_is_checked_at_once),
     test_fn!(an_override_ends_after_its_time),
@@ -147,6 +148,23 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
 }
 
 /// On the node without clients, each connection that a web server receives is a health check.
+fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    scene.lab.wait_for("web2 to be up", WAIT_TIMEOUT, || {
+        shows(ha1, "web2", "ready", "up")
+    })?;
+    assert_eq!(well(ha1, &["drain", "myweb/web1"])?, "myweb/web1: drain\n");
+    for last in [["drain", "myweb/web2"], ["maint", "*/web2"]] {
+        let printed = well(ha1, &last)?;
+        assert!(
+            printed.contains("warning: `myweb` has no usable backend left"),
+            "{printed}"
+        );
+    }
+    Ok(())
+}
+
 fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG.replace("interval = \"2s\"", "interval = \"200ms\"");
     assert_ne!(config, DEFAULT_CONFIG);
