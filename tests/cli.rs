@@ -356,7 +356,6 @@ fn invalid_arguments_exit_with_2() {
     for arguments in [
         [].as_slice(),
         &["fly"],
-        &["check"],
         &["import"],
         &["run", "--log", "xml"],
         &["drain"],

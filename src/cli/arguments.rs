@@ -58,10 +58,11 @@ Examples:
 Exit status: 0 valid, 1 there are mistakes.
 
 Examples:
-  chinthe check /etc/chinthe/chinthe.toml")]
+  chinthe check
+  chinthe check ./chinthe.toml")]
     Check {
         /// Configuration file
-        #[arg(value_name = "FILE")]
+        #[arg(value_name = "FILE", default_value = CONFIG_FILE)]
         file: PathBuf,
     },
     /// Compare this host and the cluster with the configuration, before the first start or later

@@ -1,4 +1,4 @@
-//! `chinthe check FILE`: reports all errors of a configuration file.
+//! `chinthe check [FILE]`: reports all errors of a configuration file.
 
 use std::path::Path;
 
