@@ -371,6 +371,25 @@ fn invalid_arguments_exit_with_2() {
 }
 
 #[test]
+fn check_without_a_file_reads_the_default_one() {
+    let output = run(&["check"]);
+    let printed = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&printed);
+    assert!(text.contains("/etc/chinthe/chinthe.toml"), "{text}");
+}
+
+#[test]
+fn the_systemd_unit_starts_and_reloads_the_binary_that_has_printed_it() {
+    let output = run(&["systemd-unit"]);
+    let unit = String::from_utf8_lossy(&output.stdout);
+    let binary = std::fs::canonicalize(env!("CARGO_BIN_EXE_chinthe")).expect("the binary exists");
+    for setting in ["ExecStart", "ExecReload"] {
+        let line = format!("\n{setting}={} ", binary.display());
+        assert!(unit.contains(&line), "{unit}");
+    }
+}
+
+#[test]
 fn a_reader_that_closes_the_pipe_is_no_error() {
     let node = Node::start("pipe", READY);
     for arguments in [["--help"].as_slice(), &["status", "--socket", node.path()]] {

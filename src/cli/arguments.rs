@@ -253,6 +253,13 @@ Save it as chinthe.schema.json, and begin the configuration file with this line:
 Examples:
   chinthe schema > chinthe.schema.json")]
     Schema,
+    /// Print the systemd unit, for an installation without a package
+    #[command(after_help = "\
+The unit starts this binary, so install that first. It needs the user `chinthe`.
+
+Examples:
+  chinthe systemd-unit | sudo tee /etc/systemd/system/chinthe.service")]
+    SystemdUnit,
     /// The process that does what `run` is for, without privileges. The launcher starts it.
     #[command(hide = true)]
     Daemon(RunArguments),

@@ -94,12 +94,28 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
              It asks for the secret. This command shows it here:\n  sudo cat {secret_file}\n"
         ))?;
     }
-    print_report(if has_error {
-        "\nThis node is not ready to start. Repair the errors above; `sudo chinthe doctor` checks again.\n"
+    print_report(&last_steps(has_error, &secret_file))
+}
+
+/// What the operator has to do until this node runs.
+fn last_steps(has_error: bool, secret_file: &Path) -> String {
+    let repair = if has_error {
+        "Repair the errors above; `sudo chinthe doctor` checks again.\nAn error about another node is normal until that node runs."
     } else {
-        "\nRun the firewall commands above, if there are any. Then start this node:\n  sudo systemctl enable --now chinthe\n"
-    })?;
-    Ok(())
+        "Run the firewall commands above, if there are any."
+    };
+    let start = if crate::doctor::has_systemd_unit() {
+        "Then start this node:".into()
+    } else {
+        format!(
+            "Then install the missing systemd unit and its user, and start this node:\n  \
+             id chinthe || sudo useradd --system --user-group --shell /usr/sbin/nologin chinthe\n  \
+             sudo chown chinthe: {}\n  \
+             chinthe systemd-unit | sudo tee /etc/systemd/system/chinthe.service >/dev/null",
+            secret_file.display()
+        )
+    };
+    format!("\n{repair}\n{start}\n  sudo systemctl enable --now chinthe\n")
 }
 
 /// The file of two nodes and two backends, for the manual page.

@@ -115,6 +115,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Completions { shell } => reference::print_completions(shell)?,
         Command::Man { directory } => reference::write_manual(&directory)?,
         Command::Schema => reference::print_schema()?,
+        Command::SystemdUnit => reference::print_systemd_unit()?,
         Command::Guard => return Ok(guard::main()),
         Command::Forwarder => return Ok(forwarding::main()),
     }

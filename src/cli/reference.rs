@@ -1,5 +1,5 @@
-//! `chinthe completions`, `man` and `schema`: the commands and options, in the formats of shells,
-//! `man` and editors.
+//! `chinthe completions`, `man`, `schema` and `systemd-unit`: the files that a package installs for
+//! shells, `man`, editors and systemd.
 
 use std::path::Path;
 use std::{fs, io};
@@ -32,6 +32,17 @@ pub(super) fn print_completions(shell: Shell) -> Result<(), ErrorReport> {
 
 pub(super) fn print_schema() -> Result<(), ErrorReport> {
     print(&format!("{:#}\n", config::schema()))
+}
+
+pub(super) fn print_systemd_unit() -> Result<(), ErrorReport> {
+    let binary = std::env::current_exe().map_err(|error| {
+        Failure::new(
+            format!("cannot find the path of this binary: {error}"),
+            "mount /proc",
+        )
+    })?;
+    let unit = include_str!("../../config/chinthe.service");
+    print(&unit.replace("/usr/local/bin/chinthe", &binary.to_string_lossy()))
 }
 
 pub(super) fn write_manual(directory: &Path) -> Result<(), ErrorReport> {

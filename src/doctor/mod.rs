@@ -263,6 +263,11 @@ pub(crate) fn examine(
     Ok(in_parallel(checks, |check| check(&case)).concat())
 }
 
+/// Whether a systemd unit for chinthe is installed, and not masked.
+pub(crate) fn has_systemd_unit() -> bool {
+    Unit::read().is_some()
+}
+
 /// The errors, warnings and notes about this host's firewall, for the ports and the forwarded
 /// backends that `config` has and the status from `before` a reload has not.
 pub(crate) fn examine_additions(

@@ -156,7 +156,7 @@ fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sa
     )
     .succeed()?;
     assert!(
-        printed.contains("blocks 8443/tcp") && !printed.contains("start this node"),
+        printed.contains("blocks 8443/tcp") && printed.contains("\nRepair the errors above"),
         "{printed}"
     );
     ha1.machine()
