@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
+use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
     self, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, has_address, sum,
@@ -101,7 +102,9 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
 }
 
 fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
-    let config = with_addresses("\"192.168.56.69/24\", \"fd56::69/64\"");
+    let page = include_str!("../../../config/guide/network.md");
+    let example = guide::block(page, "## A pair with IPv4 and IPv6", "toml");
+    let config = ConfigSource::Text(example.replace("2001:db8::", "fd56::"));
     let lab = scene::with_short_hang_timeout(sandbox)
         .config(config)
         .start()?;
