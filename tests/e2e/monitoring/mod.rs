@@ -13,6 +13,7 @@ mod prometheus;
 mod public_dashboards;
 mod tiles;
 mod traces;
+mod without_prometheus;
 
 use crate::support::harness::Test;
 
@@ -29,4 +30,5 @@ pub(crate) const TESTS: &[&[Test]] = &[
     traces::TESTS,
     logs::TESTS,
     control_loop::TESTS,
+    without_prometheus::TESTS,
 ];
