@@ -29,17 +29,24 @@ pub(super) const TESTS: &[Test] = &[
         .rewrites_packets()
         .heavy(),
     test_fn!(syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall)
-        .rewrites_packets(),
+        .rewrites_packets()
+        .long(),
     test_fn!(by_source_each_client_has_one_node_and_the_change_ends_no_connection)
         .rewrites_packets(),
     test_fn!(a_node_that_clients_would_not_reach_gets_no_share).rewrites_packets(),
     test_fn!(status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip)
-        .rewrites_packets(),
-    test_fn!(the_connections_of_a_removed_port_continue_on_all_nodes).rewrites_packets(),
+        .rewrites_packets()
+        .long(),
+    test_fn!(the_connections_of_a_removed_port_continue_on_all_nodes)
+        .rewrites_packets()
+        .long(),
     test_fn!(the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger)
-        .rewrites_packets(),
+        .rewrites_packets()
+        .long(),
     test_fn!(one_holder_with_a_route_keeps_its_connections_when_the_vip_moves).rewrites_packets(),
-    test_fn!(routed_vips_come_and_go_also_in_the_subnet_of_the_nodes).rewrites_packets(),
+    test_fn!(routed_vips_come_and_go_also_in_the_subnet_of_the_nodes)
+        .rewrites_packets()
+        .long(),
     test_fn!(outside in_the_lab_a_node_joins_and_leaves_under_open_connections)
         .rewrites_packets()
         .heavy(),

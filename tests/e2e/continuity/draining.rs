@@ -18,26 +18,34 @@ use crate::support::scene::{self, FAILOVER, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait)
-        .rewrites_packets(),
+        .rewrites_packets()
+        .long(),
     test_fn!(open_connections_continue_while_the_vip_moves_there_and_back).rewrites_packets(),
     test_fn!(a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice).rewrites_packets(),
     test_fn!(connections_that_outlive_their_time_are_closed).rewrites_packets(),
     test_fn!(connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip)
-        .rewrites_packets(),
+        .rewrites_packets()
+        .long(),
     test_fn!(connections_continue_if_the_vip_is_on_another_network_than_the_nodes)
-        .rewrites_packets(),
-    test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies).rewrites_packets(),
+        .rewrites_packets()
+        .long(),
+    test_fn!(nothing_is_left_when_the_new_or_the_old_holder_dies)
+        .rewrites_packets()
+        .long(),
     test_fn!(no_new_connection_fails_or_waits_during_planned_moves)
         .rewrites_packets()
         .heavy(),
     test_fn!(no_forwarded_connection_fails_or_waits_during_planned_moves)
         .rewrites_packets()
         .heavy(),
-    test_fn!(a_forwarded_connection_that_is_half_open_at_a_move_continues).rewrites_packets(),
+    test_fn!(a_forwarded_connection_that_is_half_open_at_a_move_continues)
+        .rewrites_packets()
+        .long(),
     test_fn!(
         a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before
     )
-    .rewrites_packets(),
+    .rewrites_packets()
+    .long(),
 ];
 
 const CONNECTIONS: usize = 20;

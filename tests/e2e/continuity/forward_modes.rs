@@ -15,8 +15,8 @@ use crate::support::reload::change;
 use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_vip, sum};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(the_proxy_passes_all_scenarios),
-    test_fn!(the_kernel_passes_all_scenarios),
+    test_fn!(the_proxy_passes_all_scenarios).long(),
+    test_fn!(the_kernel_passes_all_scenarios).long(),
     test_fn!(the_reply_of_a_backend_that_a_reload_has_just_removed_reaches_its_client).heavy(),
 ];
 

@@ -15,8 +15,8 @@ use crate::support::program::Program;
 use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(moved_connections_outlast_the_short_timeouts_also_from_a_reused_port),
-    test_fn!(connections_outlast_the_short_timeouts_on_a_holder_that_was_paused),
+    test_fn!(moved_connections_outlast_the_short_timeouts_also_from_a_reused_port).long(),
+    test_fn!(connections_outlast_the_short_timeouts_on_a_holder_that_was_paused).long(),
 ];
 
 /// The port of the service and of its backend.

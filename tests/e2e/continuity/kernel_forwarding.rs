@@ -25,29 +25,35 @@ use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_connection_continues_after_a_power_off_with_the_file_of_the_guide),
-    test_fn!(open_connections_continue_while_both_nodes_are_replaced),
-    test_fn!(open_connections_continue_on_a_third_node_although_datagrams_get_lost),
-    test_fn!(every_fault_of_two_nodes_leaves_all_connections_open),
+    test_fn!(open_connections_continue_while_both_nodes_are_replaced).long(),
+    test_fn!(open_connections_continue_on_a_third_node_although_datagrams_get_lost).long(),
+    test_fn!(every_fault_of_two_nodes_leaves_all_connections_open).long(),
     test_fn!(every_fault_of_three_nodes_leaves_10000_connections_open)
         .heavy()
         .within(Duration::from_secs(600)),
-    test_fn!(a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_drops),
-    test_fn!(busy_connections_continue_through_two_moves_and_a_power_off),
-    test_fn!(a_drained_backend_gets_no_reset_for_a_connection_without_a_copy),
+    test_fn!(a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_drops)
+        .long(),
+    test_fn!(busy_connections_continue_through_two_moves_and_a_power_off).long(),
+    test_fn!(a_drained_backend_gets_no_reset_for_a_connection_without_a_copy).long(),
     test_fn!(new_connections_get_the_backends_in_turn),
-    test_fn!(a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs),
+    test_fn!(a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs).long(),
     test_fn!(a_host_that_forwards_nothing_is_named),
-    test_fn!(a_rule_that_translates_first_and_a_backend_on_a_node_are_named),
-    test_fn!(proxied_connections_continue_while_a_forwarded_service_comes_and_goes),
-    test_fn!(a_port_that_the_backend_has_in_time_wait_serves_another_client).rewrites_packets(),
-    test_fn!(connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_brain),
-    test_fn!(clients_with_the_same_ports_keep_their_connections_in_a_flush).rewrites_packets(),
-    test_fn!(a_client_can_end_its_direction_while_its_entry_is_missing),
-    test_fn!(the_holders_own_resets_do_not_reach_a_connection_without_an_entry),
-    test_fn!(a_new_forwarder_gets_flushed_entries_back_from_the_other_node),
+    test_fn!(a_rule_that_translates_first_and_a_backend_on_a_node_are_named).long(),
+    test_fn!(proxied_connections_continue_while_a_forwarded_service_comes_and_goes).long(),
+    test_fn!(a_port_that_the_backend_has_in_time_wait_serves_another_client)
+        .rewrites_packets()
+        .long(),
+    test_fn!(connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_brain)
+        .long(),
+    test_fn!(clients_with_the_same_ports_keep_their_connections_in_a_flush)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_client_can_end_its_direction_while_its_entry_is_missing).long(),
+    test_fn!(the_holders_own_resets_do_not_reach_a_connection_without_an_entry).long(),
+    test_fn!(a_new_forwarder_gets_flushed_entries_back_from_the_other_node).long(),
     test_fn!(connections_continue_after_a_flush_of_both_rules_and_entries),
     test_fn!(a_connection_that_no_node_has_gets_a_reset),
-    test_fn!(a_client_on_a_backup_node_keeps_its_connections),
+    test_fn!(a_client_on_a_backup_node_keeps_its_connections).long(),
 ];
 
 fn every_fault_of_two_nodes_leaves_all_connections_open(sandbox: Sandbox) -> Outcome {

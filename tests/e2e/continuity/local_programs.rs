@@ -22,20 +22,31 @@ use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, has_vip, holder};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
         .rewrites_packets(),
-    test_fn!(they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies).rewrites_packets(),
+    test_fn!(they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies)
+        .rewrites_packets()
+        .long(),
     test_fn!(a_failed_check_resets_only_those_at_other_ports_also_without_a_successor)
-        .rewrites_packets(),
-    test_fn!(a_failed_check_with_a_weight_resets_them_only_through_a_move),
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_failed_check_with_a_weight_resets_them_only_through_a_move).long(),
     test_fn!(those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies),
-    test_fn!(a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end).rewrites_packets(),
-    test_fn!(with_active_all_those_at_other_ports_stay_only_on_the_holder).rewrites_packets(),
+    test_fn!(a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end)
+        .rewrites_packets()
+        .long(),
+    test_fn!(with_active_all_those_at_other_ports_stay_only_on_the_holder)
+        .rewrites_packets()
+        .long(),
     test_fn!(with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip).rewrites_packets(),
     test_fn!(with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed)
-        .rewrites_packets(),
+        .rewrites_packets()
+        .long(),
     test_fn!(they_continue_through_a_pause_of_the_network_but_not_through_a_power_off)
-        .rewrites_packets(),
-    test_fn!(the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restart),
-    test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets).rewrites_packets(),
+        .rewrites_packets()
+        .long(),
+    test_fn!(the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restart).long(),
+    test_fn!(the_routes_of_a_draining_vip_take_only_its_own_packets)
+        .rewrites_packets()
+        .long(),
 ];
 
 /// The ports of the programs that listen on all addresses, and on the VIP.

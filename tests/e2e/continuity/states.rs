@@ -21,7 +21,9 @@ use crate::support::scene::{self, WAIT_TIMEOUT, has_address, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(with_one_holder_each_state_treats_clients_as_specified).rewrites_packets(),
-    test_fn!(a_node_that_serves_a_share_treats_clients_as_specified).rewrites_packets(),
+    test_fn!(a_node_that_serves_a_share_treats_clients_as_specified)
+        .rewrites_packets()
+        .long(),
 ];
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;

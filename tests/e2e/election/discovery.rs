@@ -14,8 +14,8 @@ use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_without_seeds_find_each_other_by_multicast),
-    test_fn!(nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes),
-    test_fn!(nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late),
+    test_fn!(nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes).long(),
+    test_fn!(nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late).long(),
 ];
 
 fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome {

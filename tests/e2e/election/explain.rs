@@ -9,7 +9,7 @@ use crate::support::program::Program;
 use crate::support::scene::{self, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(every_node_knows_the_reasons_of_all_nodes),
+    test_fn!(every_node_knows_the_reasons_of_all_nodes).long(),
     test_fn!(the_second_node_of_the_explanation_takes_over),
 ];
 

@@ -15,12 +15,12 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_daemon_that_is_asked_to_stop_hands_the_vip_over),
     test_fn!(a_killed_daemon_loses_the_vip_at_once),
     test_fn!(a_pulled_cable_moves_the_vip),
-    test_fn!(old_packets_after_a_reconnected_cable_move_nothing),
+    test_fn!(old_packets_after_a_reconnected_cable_move_nothing).long(),
     test_fn!(a_machine_without_power_loses_the_vip),
     test_fn!(a_holder_whose_backends_refuse_connections_hands_over),
-    test_fn!(a_holder_that_loses_its_backends_silently_hands_over),
+    test_fn!(a_holder_that_loses_its_backends_silently_hands_over).long(),
     test_fn!(the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard),
-    test_fn!(a_removed_interface_moves_the_vip),
+    test_fn!(a_removed_interface_moves_the_vip).long(),
 ];
 
 fn start(sandbox: Sandbox) -> Result<Scene, LabError> {

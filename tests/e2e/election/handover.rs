@@ -10,11 +10,11 @@ use crate::support::reload::tell;
 use crate::support::scene::{self, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot),
+    test_fn!(a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot).long(),
     test_fn!(a_move_only_loses_requests_in_flight_and_can_be_ended),
-    test_fn!(a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip),
-    test_fn!(repeated_hand_backs_are_delayed_but_not_after_a_clean_restart),
-    test_fn!(a_wrong_name_in_a_move_changes_nothing),
+    test_fn!(a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip).long(),
+    test_fn!(repeated_hand_backs_are_delayed_but_not_after_a_clean_restart).long(),
+    test_fn!(a_wrong_name_in_a_move_changes_nothing).long(),
 ];
 
 fn say(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Error>> {

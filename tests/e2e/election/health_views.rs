@@ -12,8 +12,8 @@ use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, backend, ho
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_reaches_fewer_backends_than_others_hands_over),
     test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
-    test_fn!(of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip),
-    test_fn!(health_views_of_dead_members_are_ignored),
+    test_fn!(of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip).long(),
+    test_fn!(health_views_of_dead_members_are_ignored).long(),
 ];
 
 /// The health check interval in the configuration.

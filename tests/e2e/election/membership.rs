@@ -13,10 +13,10 @@ use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, holder, sum
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_joins_through_another_member_while_the_seed_is_dead),
     test_fn!(five_nodes_find_each_other_without_gossip).heavy(),
-    test_fn!(a_failover_needs_no_gossip_and_gossip_comes_back),
+    test_fn!(a_failover_needs_no_gossip_and_gossip_comes_back).long(),
     test_fn!(a_partition_heals_without_a_restart).heavy(),
     test_fn!(a_stopped_node_has_left_and_is_not_dead),
-    test_fn!(the_younger_of_two_nodes_with_the_same_name_stops),
+    test_fn!(the_younger_of_two_nodes_with_the_same_name_stops).long(),
 ];
 
 /// More messages than a node receives from two others before it removes a silent one.

@@ -16,8 +16,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(both_nodes_report_the_same_status),
     test_fn!(the_admin_server_answers_on_every_path),
     test_fn!(every_metric_is_there_from_the_start),
-    test_fn!(status_prints_a_table_and_0_when_all_is_well),
-    test_fn!(daemon_and_guard_are_called_chinthe),
+    test_fn!(status_prints_a_table_and_0_when_all_is_well).long(),
+    test_fn!(daemon_and_guard_are_called_chinthe).long(),
     test_fn!(the_holder_alone_has_the_address_and_announces_it),
 ];
 

@@ -17,15 +17,18 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum}
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
-    test_fn!(a_stranger_who_imitates_the_check_of_a_backup_gets_no_connection),
-    test_fn!(a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing),
-    test_fn!(a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_off),
-    test_fn!(a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named),
-    test_fn!(a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays),
-    test_fn!(a_service_whose_backends_fail_a_check_is_named_before_they_are_down),
-    test_fn!(an_old_holder_with_open_connections_checks_the_new_one).rewrites_packets(),
-    test_fn!(no_counter_and_no_order_of_backends_shows_the_checks),
-    test_fn!(a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup),
+    test_fn!(a_stranger_who_imitates_the_check_of_a_backup_gets_no_connection).long(),
+    test_fn!(a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing).long(),
+    test_fn!(a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_off)
+        .long(),
+    test_fn!(a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named).long(),
+    test_fn!(a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays).long(),
+    test_fn!(a_service_whose_backends_fail_a_check_is_named_before_they_are_down).long(),
+    test_fn!(an_old_holder_with_open_connections_checks_the_new_one)
+        .rewrites_packets()
+        .long(),
+    test_fn!(no_counter_and_no_order_of_backends_shows_the_checks).long(),
+    test_fn!(a_hung_guard_or_forwarder_is_replaced_on_the_holder_and_on_a_backup).long(),
 ];
 
 const GUIDE: &str = include_str!("../../../config/guide/path-checks.md");

@@ -13,11 +13,11 @@ use crate::support::scene::{
 };
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(each_failure_of_the_holder_moves_the_vip_once),
+    test_fn!(each_failure_of_the_holder_moves_the_vip_once).long(),
     test_fn!(a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it),
     test_fn!(without_a_majority_no_node_holds_the_vip_and_the_status_reports_it),
     test_fn!(a_witness_votes_and_holds_nothing),
-    test_fn!(a_daemon_killed_with_its_guard_is_waited_for),
+    test_fn!(a_daemon_killed_with_its_guard_is_waited_for).long(),
     test_fn!(reloads_to_another_hang_timeout_move_no_vip).heavy(),
 ];
 

@@ -12,8 +12,8 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_that_hangs_loses_its_weight),
-    test_fn!(an_interface_without_a_link_lowers_the_priority_or_excludes_the_node),
-    test_fn!(the_number_in_a_file_multiplies_the_weight),
+    test_fn!(an_interface_without_a_link_lowers_the_priority_or_excludes_the_node).long(),
+    test_fn!(the_number_in_a_file_multiplies_the_weight).long(),
 ];
 
 fn config(check: &str, weight: i16) -> String {

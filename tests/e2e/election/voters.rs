@@ -19,10 +19,10 @@ use crate::support::scene::{
 };
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(three_voters_become_five_and_three_again_by_the_guide_without_a_gap),
+    test_fn!(three_voters_become_five_and_three_again_by_the_guide_without_a_gap).long(),
     test_fn!(unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node),
-    test_fn!(a_reload_and_the_status_say_what_the_next_step_would_cost),
-    test_fn!(all_nodes_report_a_node_that_does_not_vote_yet),
+    test_fn!(a_reload_and_the_status_say_what_the_next_step_would_cost).long(),
+    test_fn!(all_nodes_report_a_node_that_does_not_vote_yet).long(),
 ];
 
 const GUIDE: &str = concat!(

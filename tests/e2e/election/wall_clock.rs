@@ -16,7 +16,7 @@ use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, backend, sum, t
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_step_of_an_hour_in_either_direction_moves_nothing),
-    test_fn!(an_override_ends_on_all_nodes_although_their_clocks_differ),
+    test_fn!(an_override_ends_on_all_nodes_although_their_clocks_differ).long(),
 ];
 
 /// The file with a machine's clock offset, in its `/run/chinthe`.

@@ -17,9 +17,10 @@ use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks),
-    test_fn!(a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners),
-    test_fn!(outside the_script_survive_keeps_all_connections_and_names_a_missing_fence),
-    test_fn!(outside without_root_the_script_scale_names_what_the_kernel_forbids),
+    test_fn!(a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners)
+        .long(),
+    test_fn!(outside the_script_survive_keeps_all_connections_and_names_a_missing_fence).long(),
+    test_fn!(outside without_root_the_script_scale_names_what_the_kernel_forbids).long(),
 ];
 
 const EGRESS_HOOK: &str =

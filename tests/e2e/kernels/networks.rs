@@ -15,7 +15,7 @@ use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip, transi
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back).long(),
     test_fn!(forwarded_connections_continue_beside_ipvs_with_delay_and_reordering).long(),
-    test_fn!(a_vip_in_a_vrf_is_refused_by_the_start_and_by_doctor),
+    test_fn!(a_vip_in_a_vrf_is_refused_by_the_start_and_by_doctor).long(),
 ];
 
 /// Two of each kind: one for each IP version.

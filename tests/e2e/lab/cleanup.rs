@@ -18,13 +18,13 @@ use crate::support::program::Program;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(outside ctrl_c_ends_a_lab_with_success),
-    test_fn!(outside a_process_with_several_threads_cannot_start_a_lab),
-    test_fn!(outside sigterm_ends_a_lab_with_success),
-    test_fn!(outside a_killed_outer_process_leaves_nothing),
-    test_fn!(outside a_killed_reaper_leaves_nothing),
+    test_fn!(outside a_process_with_several_threads_cannot_start_a_lab).long(),
+    test_fn!(outside sigterm_ends_a_lab_with_success).long(),
+    test_fn!(outside a_killed_outer_process_leaves_nothing).long(),
+    test_fn!(outside a_killed_reaper_leaves_nothing).long(),
     test_fn!(outside a_killed_lab_leaves_nothing),
-    test_fn!(outside two_labs_run_side_by_side),
-    test_fn!(outside a_port_in_use_is_an_error_with_a_hint),
+    test_fn!(outside two_labs_run_side_by_side).long(),
+    test_fn!(outside a_port_in_use_is_an_error_with_a_hint).long(),
     test_fn!(outside a_mistake_in_a_script_is_reported_with_its_line),
 ];
 

@@ -10,14 +10,14 @@ use crate::lab::stand_in::TESTAMENT;
 use crate::support::harness::{Outcome, Test, test_fn};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(each_node_answers_on_a_socket_of_its_own),
-    test_fn!(a_running_daemon_is_not_started_twice),
-    test_fn!(a_terminated_daemon_ends_by_sigterm),
-    test_fn!(the_guard_notices_a_killed_daemon),
-    test_fn!(daemon_and_guard_can_be_killed_at_the_same_time),
-    test_fn!(a_stopped_daemon_answers_again_after_it_continues),
+    test_fn!(each_node_answers_on_a_socket_of_its_own).long(),
+    test_fn!(a_running_daemon_is_not_started_twice).long(),
+    test_fn!(a_terminated_daemon_ends_by_sigterm).long(),
+    test_fn!(the_guard_notices_a_killed_daemon).long(),
+    test_fn!(daemon_and_guard_can_be_killed_at_the_same_time).long(),
+    test_fn!(a_stopped_daemon_answers_again_after_it_continues).long(),
     test_fn!(no_process_survives_a_power_off),
-    test_fn!(a_log_goes_on_through_restarts),
+    test_fn!(a_log_goes_on_through_restarts).long(),
 ];
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,19 +11,19 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::racks::on_hub;
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(two_machines_reach_each_other),
-    test_fn!(an_unplugged_machine_has_no_carrier),
+    test_fn!(two_machines_reach_each_other).long(),
+    test_fn!(an_unplugged_machine_has_no_carrier).long(),
     test_fn!(a_cut_is_silent_and_one_sided),
-    test_fn!(a_refused_machine_is_unreachable_at_once),
-    test_fn!(isolated_machines_reach_all_but_each_other),
-    test_fn!(the_arp_monitor_sees_who_answers),
+    test_fn!(a_refused_machine_is_unreachable_at_once).long(),
+    test_fn!(isolated_machines_reach_all_but_each_other).long(),
+    test_fn!(the_arp_monitor_sees_who_answers).long(),
     test_fn!(the_arp_monitor_sees_two_answerers),
-    test_fn!(the_client_counts_failures_of_a_stopped_web_server),
+    test_fn!(the_client_counts_failures_of_a_stopped_web_server).long(),
     test_fn!(the_client_measures_the_gap_of_a_pulled_cable),
-    test_fn!(a_machine_boots_with_an_empty_run_directory),
-    test_fn!(the_hub_keeps_its_mac_address_when_machines_leave),
-    test_fn!(more_machines_than_addresses_are_refused),
-    test_fn!(a_big_lab_comes_up),
+    test_fn!(a_machine_boots_with_an_empty_run_directory).long(),
+    test_fn!(the_hub_keeps_its_mac_address_when_machines_leave).long(),
+    test_fn!(more_machines_than_addresses_are_refused).long(),
+    test_fn!(a_big_lab_comes_up).long(),
 ];
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -22,7 +22,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(with_version_3_and_multicast_at_most_two_requests_fail_each_way).long(),
     test_fn!(with_ipv6_at_most_two_requests_fail_each_way).long(),
     test_fn!(with_ipv6_and_unicast_at_most_two_requests_fail_each_way).long(),
-    test_fn!(another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap),
+    test_fn!(another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap).long(),
     test_fn!(a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup).long(),
 ];
 

@@ -7,7 +7,8 @@ use crate::support::scene::{self, Scene};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_backend
-)];
+)
+.long()];
 
 /// Both scripts have no weight: a node on which one fails can't hold the VIP.
 const KEEPALIVED: &str = r#"

@@ -31,8 +31,8 @@ use crate::support::servers::run;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(answers_have_the_same_effect_after_the_same_checks).heavy(),
     test_fn!(a_dead_backend_is_noticed_after_the_same_time).heavy(),
-    test_fn!(agents_have_the_same_effect),
-    test_fn!(an_agent_sets_and_removes_the_limit_of_connections),
+    test_fn!(agents_have_the_same_effect).long(),
+    test_fn!(an_agent_sets_and_removes_the_limit_of_connections).long(),
 ];
 
 const INTERVAL: Duration = Duration::from_millis(300);

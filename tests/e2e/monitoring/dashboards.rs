@@ -29,7 +29,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(every_query_has_a_result),
     test_fn!(routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green).long(),
     test_fn!(the_library_of_grafana_shows_a_known_history_as_it_was).long(),
-    test_fn!(every_member_lists_the_same_targets_also_dead_ones),
+    test_fn!(every_member_lists_the_same_targets_also_dead_ones).long(),
 ];
 
 /// Two seeds, of which only one exists.

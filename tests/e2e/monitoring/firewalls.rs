@@ -13,11 +13,13 @@ use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor),
-    test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist),
+    test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor).long(),
+    test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist).long(),
     test_fn!(the_command_that_opens_a_port_keeps_a_blocklist),
-    test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem).rewrites_packets(),
-    test_fn!(a_reload_names_a_closed_new_port_and_the_status_names_only_its_service),
+    test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_reload_names_a_closed_new_port_and_the_status_names_only_its_service).long(),
 ];
 
 /// The rules that Docker adds for one container with a published port.

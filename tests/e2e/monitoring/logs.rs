@@ -19,8 +19,8 @@ use crate::support::scene::{self, Scene, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_transition_is_one_line_with_vip_from_to_and_cause),
-    test_fn!(every_line_is_json_when_asked),
-    test_fn!(the_journal_gets_entries_with_fields),
+    test_fn!(every_line_is_json_when_asked).long(),
+    test_fn!(the_journal_gets_entries_with_fields).long(),
     test_fn!(events_can_be_followed_over_a_failover_and_a_restart),
 ];
 

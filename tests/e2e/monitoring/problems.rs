@@ -22,18 +22,18 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_that_is_well_has_none_from_its_start_through_a_move),
     test_fn!(a_service_without_a_usable_backend_is_named_with_the_reasons),
-    test_fn!(a_node_that_was_never_started_is_missing_until_it_appears),
+    test_fn!(a_node_that_was_never_started_is_missing_until_it_appears).long(),
     test_fn!(a_node_with_another_secret_is_named_on_both_sides),
-    test_fn!(two_machines_with_one_name_report_each_other),
-    test_fn!(a_check_that_fails_on_one_node_is_named_on_all_with_its_reason),
+    test_fn!(two_machines_with_one_name_report_each_other).long(),
+    test_fn!(a_check_that_fails_on_one_node_is_named_on_all_with_its_reason).long(),
     test_fn!(a_machine_outside_the_cluster_that_has_the_vip_is_named),
-    test_fn!(messages_that_arrive_in_one_direction_only_are_reported),
+    test_fn!(messages_that_arrive_in_one_direction_only_are_reported).long(),
     test_fn!(a_service_with_all_its_connections_in_use_is_full),
-    test_fn!(a_backend_with_all_its_connections_in_use_is_full),
-    test_fn!(a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason),
-    test_fn!(status_and_page_of_a_backup_show_the_connections_of_the_holder),
-    test_fn!(a_node_without_file_descriptors_reports_itself_and_no_backend),
-    test_fn!(a_reload_that_one_node_refuses_is_reported_on_all),
+    test_fn!(a_backend_with_all_its_connections_in_use_is_full).long(),
+    test_fn!(a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason).long(),
+    test_fn!(status_and_page_of_a_backup_show_the_connections_of_the_holder).long(),
+    test_fn!(a_node_without_file_descriptors_reports_itself_and_no_backend).long(),
+    test_fn!(a_reload_that_one_node_refuses_is_reported_on_all).long(),
 ];
 
 fn operate(node: &Node, words: &[&str]) -> Outcome {

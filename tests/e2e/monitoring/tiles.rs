@@ -15,9 +15,9 @@ use crate::support::scene::WAIT_TIMEOUT;
 use crate::support::stage::Stage;
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(outside the_slowest_takeover_is_one_of_the_range_shown),
+    test_fn!(outside the_slowest_takeover_is_one_of_the_range_shown).long(),
     test_fn!(a_service_is_down_if_only_its_holder_has_no_backend).long(),
-    test_fn!(outside the_tiles_of_cluster_and_node_have_values_without_a_service),
+    test_fn!(outside the_tiles_of_cluster_and_node_have_values_without_a_service).long(),
 ];
 
 /// A dashboard shows the second half of the series, which have a sample each minute. Its range

@@ -17,7 +17,7 @@ use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, FAILOVER, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(every_node_reports_the_trace_of_the_latest_failover),
+    test_fn!(every_node_reports_the_trace_of_the_latest_failover).long(),
     test_fn!(a_failover_is_one_trace_of_all_nodes),
     test_fn!(a_collector_that_never_answers_delays_nothing)
         .heavy()

@@ -10,9 +10,8 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(
-    the_script_and_the_webhook_of_the_guide_report_a_dead_holder
-)];
+pub(super) const TESTS: &[Test] =
+    &[test_fn!(the_script_and_the_webhook_of_the_guide_report_a_dead_holder).long()];
 
 const PAGE: &str = include_str!("../../../config/guide/monitoring.md");
 const SECTION: &str = "## Without Prometheus";

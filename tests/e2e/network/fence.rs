@@ -16,15 +16,15 @@ use crate::support::scene::{self, FAILOVER, LEASE, Scene, VIP, WAIT_TIMEOUT, has
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hung_node_is_silent_long_before_its_lease_ends),
     test_fn!(a_short_hang_has_no_effect),
-    test_fn!(without_the_table_the_lease_ends_the_vip_of_a_hung_node),
+    test_fn!(without_the_table_the_lease_ends_the_vip_of_a_hung_node).long(),
     test_fn!(a_flushed_table_is_restored),
-    test_fn!(a_repeatedly_removed_table_is_no_longer_restored),
-    test_fn!(a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip),
-    test_fn!(the_snat_of_a_router_changes_no_message_between_the_nodes),
+    test_fn!(a_repeatedly_removed_table_is_no_longer_restored).long(),
+    test_fn!(a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip).long(),
+    test_fn!(the_snat_of_a_router_changes_no_message_between_the_nodes).long(),
     test_fn!(a_stop_leaves_no_table),
-    test_fn!(the_table_has_no_effect_after_a_crash),
-    test_fn!(the_holder_finds_a_client_on_its_second_network),
-    test_fn!(another_interface_never_answers_for_the_vip),
+    test_fn!(the_table_has_no_effect_after_a_crash).long(),
+    test_fn!(the_holder_finds_a_client_on_its_second_network).long(),
+    test_fn!(another_interface_never_answers_for_the_vip).long(),
 ];
 
 /// Whether the fence is on, according to the node's status.

@@ -19,15 +19,22 @@ use crate::support::reload::{change, file, with};
 use crate::support::scene::{self, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(forwarded_connections_continue_while_saved_listings_are_loaded),
-    test_fn!(draining_connections_continue_while_saved_listings_are_loaded).rewrites_packets(),
-    test_fn!(rules_for_a_service_that_is_not_forwarded_any_more_are_removed),
+    test_fn!(forwarded_connections_continue_while_saved_listings_are_loaded).long(),
+    test_fn!(draining_connections_continue_while_saved_listings_are_loaded)
+        .rewrites_packets()
+        .long(),
+    test_fn!(rules_for_a_service_that_is_not_forwarded_any_more_are_removed).long(),
     test_fn!(no_client_is_refused_while_a_service_changes_its_forwarding),
-    test_fn!(a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules),
-    test_fn!(an_old_holder_whose_rules_are_refused_ends_the_draining).rewrites_packets(),
-    test_fn!(an_old_holder_neither_forwards_nor_answers_late_packets).rewrites_packets(),
+    test_fn!(a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules).long(),
+    test_fn!(an_old_holder_whose_rules_are_refused_ends_the_draining)
+        .rewrites_packets()
+        .long(),
+    test_fn!(an_old_holder_neither_forwards_nor_answers_late_packets)
+        .rewrites_packets()
+        .long(),
     test_fn!(an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_reset)
-        .rewrites_packets(),
+        .rewrites_packets()
+        .long(),
 ];
 
 const CONNECTIONS: usize = 20;

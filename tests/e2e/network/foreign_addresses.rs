@@ -13,11 +13,11 @@ use crate::support::program::Program;
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_address, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay),
-    test_fn!(connections_continue_when_a_node_takes_a_vip_that_was_left_on_it),
+    test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay).long(),
+    test_fn!(connections_continue_when_a_node_takes_a_vip_that_was_left_on_it).long(),
     test_fn!(a_vip_that_is_added_to_a_backup_is_removed),
-    test_fn!(a_vip_brings_the_route_to_its_subnet),
-    test_fn!(a_vip_whose_subnet_no_node_knows_is_noted),
+    test_fn!(a_vip_brings_the_route_to_its_subnet).long(),
+    test_fn!(a_vip_whose_subnet_no_node_knows_is_noted).long(),
 ];
 
 /// Adds the VIP as keepalived or netplan would do.

@@ -9,11 +9,11 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, FAILOVER, Scene, VIP, WAIT_TIMEOUT, has_vip, sum, transitions};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_guard_that_hangs_is_replaced_and_the_vip_stays),
+    test_fn!(a_guard_that_hangs_is_replaced_and_the_vip_stays).long(),
     test_fn!(a_guard_that_is_killed_is_replaced_and_the_vip_stays),
-    test_fn!(a_guard_of_a_backup_that_hangs_is_replaced),
+    test_fn!(a_guard_of_a_backup_that_hangs_is_replaced).long(),
     test_fn!(a_removed_address_is_restored_at_once_and_counted),
-    test_fn!(a_node_whose_address_is_removed_repeatedly_hands_over),
+    test_fn!(a_node_whose_address_is_removed_repeatedly_hands_over).long(),
 ];
 
 /// Sends `signal` to the guard of `name` and waits until a new guard has replaced it.

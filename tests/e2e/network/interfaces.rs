@@ -14,14 +14,14 @@ use crate::support::scene::{
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
-    test_fn!(the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name),
-    test_fn!(a_new_mac_address_is_announced_at_once),
-    test_fn!(a_node_without_its_own_address_hands_over_until_it_is_back),
-    test_fn!(the_vip_stays_when_the_own_address_is_set_again_at_once),
-    test_fn!(a_node_whose_address_was_replaced_stays_a_member),
-    test_fn!(a_node_ends_to_get_its_name_when_its_address_arrives),
-    test_fn!(a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one),
-    test_fn!(ipv4_clients_are_served_when_no_node_has_ipv6),
+    test_fn!(the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name).long(),
+    test_fn!(a_new_mac_address_is_announced_at_once).long(),
+    test_fn!(a_node_without_its_own_address_hands_over_until_it_is_back).long(),
+    test_fn!(the_vip_stays_when_the_own_address_is_set_again_at_once).long(),
+    test_fn!(a_node_whose_address_was_replaced_stays_a_member).long(),
+    test_fn!(a_node_ends_to_get_its_name_when_its_address_arrives).long(),
+    test_fn!(a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one).long(),
+    test_fn!(ipv4_clients_are_served_when_no_node_has_ipv6).long(),
 ];
 
 const INTERFACE: &str = "eth1";

@@ -13,10 +13,10 @@ use crate::support::scene::{
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_moves_whatever_happens_to_its_holder_and_comes_home),
-    test_fn!(a_node_that_hangs_as_a_whole_is_fenced),
+    test_fn!(a_node_that_hangs_as_a_whole_is_fenced).long(),
     test_fn!(two_addresses_of_one_vip_move_together),
-    test_fn!(an_address_that_is_in_use_elsewhere_is_left_alone),
-    test_fn!(another_interface_never_says_that_the_vip_is_there),
+    test_fn!(an_address_that_is_in_use_elsewhere_is_left_alone).long(),
+    test_fn!(another_interface_never_says_that_the_vip_is_there).long(),
 ];
 
 const VIP: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);

@@ -17,7 +17,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
     test_fn!(many_vips_are_taken_over_and_handed_back_with_one_move_each).heavy(),
     test_fn!(gossip_carries_views_and_a_reload_with_many_services_and_backends).heavy(),
-    test_fn!(two_daemons_on_one_machine_have_a_fence_each),
+    test_fn!(two_daemons_on_one_machine_have_a_fence_each).long(),
 ];
 
 /// The number of VIPs. An unoptimized daemon is too slow for 300:

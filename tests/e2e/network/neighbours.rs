@@ -13,7 +13,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder),
-    test_fn!(a_vip_works_beside_another_interface_in_its_subnet_under_both_filters),
+    test_fn!(a_vip_works_beside_another_interface_in_its_subnet_under_both_filters).long(),
 ];
 
 fn ip(machine: &Machine, arguments: &str) -> Result<String, LabError> {

@@ -14,10 +14,14 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
-    test_fn!(a_node_with_a_share_has_the_default_route_for_packets_from_the_vip).rewrites_packets(),
-    test_fn!(a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service),
-    test_fn!(the_ring_leaves_the_connections_with_nat_on_their_node).rewrites_packets(),
-    test_fn!(a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one),
+    test_fn!(a_node_with_a_share_has_the_default_route_for_packets_from_the_vip)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service).long(),
+    test_fn!(the_ring_leaves_the_connections_with_nat_on_their_node)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one).long(),
 ];
 
 /// The gateways are reached only through the VIP's subnets.

@@ -18,9 +18,11 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_holder_has_the_listed_rules_at_rest_and_while_it_drains).rewrites_packets(),
     test_fn!(active_all_has_the_listed_rules).rewrites_packets(),
-    test_fn!(a_routed_vip_has_the_listed_rules).rewrites_packets(),
+    test_fn!(a_routed_vip_has_the_listed_rules)
+        .rewrites_packets()
+        .long(),
     test_fn!(kernel_forwarding_has_the_listed_rules),
-    test_fn!(a_shared_port_has_the_listed_rules),
+    test_fn!(a_shared_port_has_the_listed_rules).long(),
 ];
 
 const GUIDE: &str = include_str!("../../../config/guide/host.md");

@@ -15,8 +15,8 @@ use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
-    test_fn!(an_override_ends_on_all_nodes_after_its_time),
-    test_fn!(of_two_opposite_overrides_the_same_one_wins_on_all_nodes),
+    test_fn!(an_override_ends_on_all_nodes_after_its_time).long(),
+    test_fn!(of_two_opposite_overrides_the_same_one_wins_on_all_nodes).long(),
 ];
 
 /// Requests per node, enough to reach both backends if both were used.

@@ -14,9 +14,9 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, 
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
-    test_fn!(a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not),
-    test_fn!(a_dead_node_does_not_prevent_its_removal),
-    test_fn!(a_dead_node_does_not_prevent_the_change_of_its_address),
+    test_fn!(a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not).long(),
+    test_fn!(a_dead_node_does_not_prevent_its_removal).long(),
+    test_fn!(a_dead_node_does_not_prevent_the_change_of_its_address).long(),
 ];
 
 fn reload(node: &Node) -> Command {

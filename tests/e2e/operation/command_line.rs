@@ -14,11 +14,12 @@ use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(only_a_terminal_gets_colour_and_lines_of_its_width),
-    test_fn!(watch_outlives_a_restart_and_since_omits_older_events),
+    test_fn!(only_a_terminal_gets_colour_and_lines_of_its_width).long(),
+    test_fn!(watch_outlives_a_restart_and_since_omits_older_events).long(),
     test_fn!(each_command_has_completions_a_manual_page_and_help_in_80_columns),
     test_fn!(the_schema_accepts_the_examples_and_finds_mistakes),
-    test_fn!(outside the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits),
+    test_fn!(outside the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits)
+        .long(),
     test_fn!(outside the_demo_observes_six_steps_and_counts_the_requests),
 ];
 

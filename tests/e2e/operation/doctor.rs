@@ -17,17 +17,17 @@ use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip, is
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_host_without_mistakes_has_no_errors_before_and_after_the_start),
-    test_fn!(a_wrong_interface_is_named_by_doctor),
-    test_fn!(a_port_in_use_is_named_by_doctor),
-    test_fn!(a_published_port_in_local_ports_is_named_by_doctor),
-    test_fn!(another_secret_is_named_by_doctor),
-    test_fn!(a_clock_that_is_wrong_is_named_by_doctor),
-    test_fn!(a_typo_and_a_missing_priority_are_named_by_check),
-    test_fn!(a_vip_of_another_subnet_is_named_by_doctor),
-    test_fn!(a_firewall_between_the_nodes_is_named_by_doctor),
+    test_fn!(a_wrong_interface_is_named_by_doctor).long(),
+    test_fn!(a_port_in_use_is_named_by_doctor).long(),
+    test_fn!(a_published_port_in_local_ports_is_named_by_doctor).long(),
+    test_fn!(another_secret_is_named_by_doctor).long(),
+    test_fn!(a_clock_that_is_wrong_is_named_by_doctor).long(),
+    test_fn!(a_typo_and_a_missing_priority_are_named_by_check).long(),
+    test_fn!(a_vip_of_another_subnet_is_named_by_doctor).long(),
+    test_fn!(a_firewall_between_the_nodes_is_named_by_doctor).long(),
     test_fn!(a_closed_port_is_named_by_doctor_with_a_command_that_opens_it),
-    test_fn!(a_vip_that_is_used_elsewhere_is_named_by_doctor),
-    test_fn!(two_nodes_with_one_name_are_named_by_doctor),
+    test_fn!(a_vip_that_is_used_elsewhere_is_named_by_doctor).long(),
+    test_fn!(two_nodes_with_one_name_are_named_by_doctor).long(),
 ];
 
 /// Two nodes without running daemons.

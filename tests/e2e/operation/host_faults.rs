@@ -18,10 +18,10 @@ use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written),
-    test_fn!(requests_whose_clients_have_gone_and_stray_signals_change_nothing),
-    test_fn!(a_crashed_node_returns_although_its_admin_port_was_taken),
-    test_fn!(a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free),
-    test_fn!(a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free),
+    test_fn!(requests_whose_clients_have_gone_and_stray_signals_change_nothing).long(),
+    test_fn!(a_crashed_node_returns_although_its_admin_port_was_taken).long(),
+    test_fn!(a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free).long(),
+    test_fn!(a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free).long(),
 ];
 
 /// Kills the daemon of ha1, and lets another program `bind` one of its ports before the next daemon

@@ -16,9 +16,9 @@ use crate::support::scene::{self, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_same_command_on_each_node_gives_a_cluster_with_one_secret),
-    test_fn!(a_wrong_argument_is_named_and_no_file_is_written),
-    test_fn!(the_first_node_uses_a_given_secret_and_keeps_no_other_one),
-    test_fn!(ports_without_backends_are_checked_and_looked_for_in_the_firewall),
+    test_fn!(a_wrong_argument_is_named_and_no_file_is_written).long(),
+    test_fn!(the_first_node_uses_a_given_secret_and_keeps_no_other_one).long(),
+    test_fn!(ports_without_backends_are_checked_and_looked_for_in_the_firewall).long(),
 ];
 
 const ARGUMENTS: &str = "--vip 192.168.56.69 --node ha1=192.168.56.21 --node ha2=192.168.56.22 --listen 80 \

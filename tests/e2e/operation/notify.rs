@@ -18,12 +18,12 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop),
-    test_fn!(a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next),
-    test_fn!(a_script_that_others_can_write_is_refused_and_a_reload_repeats_it),
-    test_fn!(an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late),
-    test_fn!(only_the_command_that_has_failed_is_repeated_until_it_succeeds),
-    test_fn!(the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path),
-    test_fn!(a_node_that_starts_as_no_candidate_reports_fault),
+    test_fn!(a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next).long(),
+    test_fn!(a_script_that_others_can_write_is_refused_and_a_reload_repeats_it).long(),
+    test_fn!(an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late).long(),
+    test_fn!(only_the_command_that_has_failed_is_repeated_until_it_succeeds).long(),
+    test_fn!(the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path).long(),
+    test_fn!(a_node_that_starts_as_no_candidate_reports_fault).long(),
 ];
 
 fn file(node: &Node, name: &str) -> PathBuf {

@@ -15,15 +15,15 @@ use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones),
-    test_fn!(only_the_drain_of_the_last_usable_backend_prints_a_warning),
-    test_fn!(health_checks_continue_in_drain_and_stop_in_maint),
-    test_fn!(after_maint_a_backend_is_checked_at_once),
-    test_fn!(an_override_ends_after_its_time),
-    test_fn!(a_weight_of_0_gets_nothing_until_it_is_the_default_again),
+    test_fn!(only_the_drain_of_the_last_usable_backend_prints_a_warning).long(),
+    test_fn!(health_checks_continue_in_drain_and_stop_in_maint).long(),
+    test_fn!(after_maint_a_backend_is_checked_at_once).long(),
+    test_fn!(an_override_ends_after_its_time).long(),
+    test_fn!(a_weight_of_0_gets_nothing_until_it_is_the_default_again).long(),
     test_fn!(a_drained_node_hands_its_vip_over_and_gets_it_back),
     test_fn!(changes_over_tcp_need_the_token),
-    test_fn!(a_token_that_others_can_read_stops_the_start),
-    test_fn!(a_wrong_name_changes_nothing_and_gets_a_suggestion),
+    test_fn!(a_token_that_others_can_read_stops_the_start).long(),
+    test_fn!(a_wrong_name_changes_nothing_and_gets_a_suggestion).long(),
 ];
 
 /// The longest time from the end of a command to the last new connection that it forbids.

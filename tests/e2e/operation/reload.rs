@@ -16,15 +16,15 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
-    test_fn!(a_lower_priority_hands_over_and_the_old_one_takes_back),
+    test_fn!(a_lower_priority_hands_over_and_the_old_one_takes_back).long(),
     test_fn!(backends_come_go_and_change_their_share_while_clients_ask),
-    test_fn!(an_open_connection_outlives_the_removal_of_its_backend),
+    test_fn!(an_open_connection_outlives_the_removal_of_its_backend).long(),
     test_fn!(a_file_with_a_mistake_changes_nothing_and_is_reported),
-    test_fn!(another_name_for_the_node_is_refused),
-    test_fn!(operator_overrides_stay),
-    test_fn!(a_check_that_is_added_counts_and_one_that_is_removed_does_not),
-    test_fn!(services_come_and_go_and_listen_elsewhere_while_clients_ask),
-    test_fn!(with_cluster_every_node_reloads_its_own_file_once),
+    test_fn!(another_name_for_the_node_is_refused).long(),
+    test_fn!(operator_overrides_stay).long(),
+    test_fn!(a_check_that_is_added_counts_and_one_that_is_removed_does_not).long(),
+    test_fn!(services_come_and_go_and_listen_elsewhere_while_clients_ask).long(),
+    test_fn!(with_cluster_every_node_reloads_its_own_file_once).long(),
 ];
 
 fn reloads(node: &Node, result: &str) -> Result<Option<f64>, LabError> {

@@ -15,8 +15,8 @@ use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_address};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(vips_and_services_come_and_go_without_a_loss),
     test_fn!(a_hundred_reloads_of_vips_and_services_leak_nothing).long(),
-    test_fn!(a_vip_gets_other_addresses_and_another_interface),
-    test_fn!(an_address_changes_its_vip_after_its_old_holder_has_reloaded),
+    test_fn!(a_vip_gets_other_addresses_and_another_interface).long(),
+    test_fn!(an_address_changes_its_vip_after_its_old_holder_has_reloaded).long(),
 ];
 
 const SECOND: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 56, 70));

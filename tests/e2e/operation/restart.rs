@@ -11,17 +11,17 @@ use crate::support::program::Program;
 use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_late_daemon_keeps_the_vip_and_the_status_has_a_note),
-    test_fn!(the_descriptor_table_is_large_from_the_start),
-    test_fn!(a_restart_leaves_no_stray_address),
+    test_fn!(a_late_daemon_keeps_the_vip_and_the_status_has_a_note).long(),
+    test_fn!(the_descriptor_table_is_large_from_the_start).long(),
+    test_fn!(a_restart_leaves_no_stray_address).long(),
     test_fn!(a_start_removes_the_address_of_a_killed_daemon),
-    test_fn!(after_a_kill_of_daemon_and_guard_the_address_expires),
+    test_fn!(after_a_kill_of_daemon_and_guard_the_address_expires).long(),
     test_fn!(a_hung_daemon_loses_the_vip_and_never_shares_it),
-    test_fn!(a_frozen_node_loses_the_vip_and_never_shares_it),
+    test_fn!(a_frozen_node_loses_the_vip_and_never_shares_it).long(),
     test_fn!(a_stop_takes_less_than_two_seconds).heavy(),
     test_fn!(without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too).heavy(),
     test_fn!(a_second_sigterm_ends_it_at_once).heavy(),
-    test_fn!(a_cluster_that_was_killed_comes_up_again),
+    test_fn!(a_cluster_that_was_killed_comes_up_again).long(),
     test_fn!(a_node_that_has_just_started_succeeds_a_holder_that_dies).heavy(),
 ];
 

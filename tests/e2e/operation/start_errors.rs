@@ -16,17 +16,17 @@ use crate::support::program::Program;
 use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_file_that_is_not_there),
+    test_fn!(a_file_that_is_not_there).long(),
     test_fn!(an_unknown_key),
-    test_fn!(a_duplicate_name),
-    test_fn!(a_secret_that_is_not_there_or_others_can_read_or_is_short),
-    test_fn!(a_missing_interface),
-    test_fn!(an_address_of_another_machine),
-    test_fn!(an_address_that_has_not_arrived_yet),
-    test_fn!(a_vip_that_was_left_behind_is_not_the_address_of_the_node),
+    test_fn!(a_duplicate_name).long(),
+    test_fn!(a_secret_that_is_not_there_or_others_can_read_or_is_short).long(),
+    test_fn!(a_missing_interface).long(),
+    test_fn!(an_address_of_another_machine).long(),
+    test_fn!(an_address_that_has_not_arrived_yet).long(),
+    test_fn!(a_vip_that_was_left_behind_is_not_the_address_of_the_node).long(),
     test_fn!(a_port_in_use),
-    test_fn!(no_permission_to_change_the_network),
-    test_fn!(a_second_daemon_on_one_machine),
+    test_fn!(no_permission_to_change_the_network).long(),
+    test_fn!(a_second_daemon_on_one_machine).long(),
 ];
 
 /// The exit status for a refused file.

@@ -26,16 +26,19 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
     test_fn!(twenty_upgrades_in_a_row_lose_nothing_under_load).heavy(),
     test_fn!(a_reload_that_opens_hundreds_of_ports_moves_no_vip).heavy(),
-    test_fn!(the_grants_of_a_majority_stay_valid),
+    test_fn!(the_grants_of_a_majority_stay_valid).long(),
     test_fn!(connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart)
-        .rewrites_packets(),
-    test_fn!(a_single_node_reloads_all_options_and_keeps_overrides_and_health),
-    test_fn!(a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes),
-    test_fn!(old_connections_outlast_a_planned_move_but_not_their_drain_timeout).rewrites_packets(),
-    test_fn!(a_cluster_gets_new_daemons_on_all_nodes_or_on_none),
-    test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash),
-    test_fn!(events_continue_through_two_upgrades),
-    test_fn!(a_long_interval_keeps_vip_and_connections),
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_single_node_reloads_all_options_and_keeps_overrides_and_health).long(),
+    test_fn!(a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes).long(),
+    test_fn!(old_connections_outlast_a_planned_move_but_not_their_drain_timeout)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_cluster_gets_new_daemons_on_all_nodes_or_on_none).long(),
+    test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).long(),
+    test_fn!(events_continue_through_two_upgrades).long(),
+    test_fn!(a_long_interval_keeps_vip_and_connections).long(),
     test_fn!(the_previous_release_works_beside_this_one_and_upgrades_to_it).long(),
     test_fn!(a_cluster_of_the_previous_release_is_upgraded_node_by_node).long(),
     test_fn!(forwarded_connections_continue_through_an_upgrade_from_the_previous_release).long(),

@@ -18,9 +18,10 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(
         clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_its_server_fails
-    ),
+    )
+    .long(),
     test_fn!(srv_records_give_ports_weights_and_priorities),
-    test_fn!(a_reload_limits_each_host_of_a_name_to_a_family),
+    test_fn!(a_reload_limits_each_host_of_a_name_to_a_family).long(),
 ];
 
 /// The machine of the name server.

@@ -18,11 +18,12 @@ use crate::support::sniffer::Sniffer;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_stopped_web_server_is_down_after_three_checks_and_up_after_two),
     test_fn!(no_request_fails_when_a_web_server_stops_and_comes_back),
-    test_fn!(no_request_fails_when_a_web_server_loses_its_cable),
-    test_fn!(without_any_backend_a_client_is_accepted_and_closed),
-    test_fn!(the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again),
-    test_fn!(clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenance),
-    test_fn!(clients_wait_while_the_only_backend_restarts),
+    test_fn!(no_request_fails_when_a_web_server_loses_its_cable).long(),
+    test_fn!(without_any_backend_a_client_is_accepted_and_closed).long(),
+    test_fn!(the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again).long(),
+    test_fn!(clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenance)
+        .long(),
+    test_fn!(clients_wait_while_the_only_backend_restarts).long(),
     test_fn!(at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable).heavy(),
 ];
 

@@ -22,7 +22,7 @@ use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_syslog_server_gets_the_same_lines_as_from_haproxy),
-    test_fn!(a_client_that_disappears_is_found_without_a_timeout),
+    test_fn!(a_client_that_disappears_is_found_without_a_timeout).long(),
 ];
 
 const SYSLOG: u16 = 5140;

@@ -19,8 +19,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_mail_server_does_not_log_its_checks).long(),
     test_fn!(postgres_does_not_log_checks_that_it_accepts).long(),
     test_fn!(mariadb_does_not_block_a_node_because_of_its_checks).long(),
-    test_fn!(a_check_for_one_node_is_no_problem_while_one_node_passes_it),
-    test_fn!(a_command_gets_the_backend_and_decides),
+    test_fn!(a_check_for_one_node_is_no_problem_while_one_node_passes_it).long(),
+    test_fn!(a_command_gets_the_backend_and_decides).long(),
 ];
 
 /// A service with one backend on `web1`.

@@ -16,9 +16,9 @@ use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, holder,
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_primary)
         .rewrites_packets(),
-    test_fn!(a_node_that_starts_gives_the_primary_no_client_before_its_rise),
-    test_fn!(clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down),
-    test_fn!(an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes),
+    test_fn!(a_node_that_starts_gives_the_primary_no_client_before_its_rise).long(),
+    test_fn!(clients_that_use_up_the_source_ports_do_not_mark_the_primary_as_down).long(),
+    test_fn!(an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes).long(),
 ];
 
 const INTERVAL: Duration = Duration::from_millis(200);

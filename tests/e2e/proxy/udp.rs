@@ -21,15 +21,17 @@ use crate::support::scene::{
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions),
-    test_fn!(a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens),
-    test_fn!(at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest),
-    test_fn!(sessions_leave_local_ports_for_the_health_checks_and_for_other_services),
-    test_fn!(a_datagram_waits_for_the_first_check_of_its_backend),
-    test_fn!(an_upgrade_and_a_planned_move_lose_no_answer).rewrites_packets(),
-    test_fn!(a_refused_reload_of_the_cluster_costs_no_datagram),
-    test_fn!(all_replies_to_one_query_arrive_in_order),
-    test_fn!(a_reload_changes_the_protocol_of_a_port),
-    test_fn!(balance_source_keeps_each_client_on_its_backend_through_a_failover),
+    test_fn!(a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens).long(),
+    test_fn!(at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest).long(),
+    test_fn!(sessions_leave_local_ports_for_the_health_checks_and_for_other_services).long(),
+    test_fn!(a_datagram_waits_for_the_first_check_of_its_backend).long(),
+    test_fn!(an_upgrade_and_a_planned_move_lose_no_answer)
+        .rewrites_packets()
+        .long(),
+    test_fn!(a_refused_reload_of_the_cluster_costs_no_datagram).long(),
+    test_fn!(all_replies_to_one_query_arrive_in_order).long(),
+    test_fn!(a_reload_changes_the_protocol_of_a_port).long(),
+    test_fn!(balance_source_keeps_each_client_on_its_backend_through_a_failover).long(),
 ];
 
 fn lab(sandbox: Sandbox, options: &str) -> Result<Lab, Box<dyn Error>> {

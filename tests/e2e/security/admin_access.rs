@@ -16,7 +16,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_node_port_allows_only_its_level_and_is_closed_on_the_vip),
-    test_fn!(prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate),
+    test_fn!(prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate).long(),
 ];
 
 const HA1: &str = "192.168.56.21:7781";

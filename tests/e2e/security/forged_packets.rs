@@ -31,8 +31,9 @@ pub(super) const TESTS: &[Test] = &[
         .heavy(),
     test_fn!(the_ring_takes_only_real_segments_from_a_blocked_network).rewrites_packets(),
     test_fn!(the_ring_of_a_routed_vip_takes_only_real_segments_from_a_blocked_network)
-        .rewrites_packets(),
-    test_fn!(the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside),
+        .rewrites_packets()
+        .long(),
+    test_fn!(the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside).long(),
 ];
 
 fn nothing_passes_the_firewall_or_multiplies_with_active_all(sandbox: Sandbox) -> Outcome {

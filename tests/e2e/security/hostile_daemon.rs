@@ -33,10 +33,10 @@ use crate::support::program::Program;
 use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks),
+    test_fn!(the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks).long(),
     test_fn!(the_guard_refuses_vips_routes_and_ports_that_the_file_lacks),
-    test_fn!(the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate),
-    test_fn!(the_forwarder_refuses_ports_and_backends_that_the_file_lacks),
+    test_fn!(the_guard_sends_only_empty_segments_from_a_held_vip_at_a_limited_rate).long(),
+    test_fn!(the_forwarder_refuses_ports_and_backends_that_the_file_lacks).long(),
 ];
 
 const CONFIG: &str = "

@@ -23,7 +23,9 @@ use crate::support::racks;
 use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(at_rest_forged_packets_end_no_connection_that_plain_dnat_keeps).rewrites_packets(),
+    test_fn!(at_rest_forged_packets_end_no_connection_that_plain_dnat_keeps)
+        .rewrites_packets()
+        .long(),
     test_fn!(a_stranger_gets_no_byte_after_a_move_or_a_power_off).rewrites_packets(),
 ];
 

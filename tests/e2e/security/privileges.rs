@@ -18,14 +18,14 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, is_ready}
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
-    test_fn!(the_forwarder_can_only_administer_the_network),
-    test_fn!(the_status_names_each_process_that_could_not_be_confined),
-    test_fn!(no_process_of_the_same_user_opens_the_daemons_memory),
-    test_fn!(a_reload_reads_files_and_opens_ports_that_only_root_may),
-    test_fn!(root_follows_no_link_of_the_daemons_user),
-    test_fn!(no_port_is_free_during_an_upgrade_or_a_reload),
+    test_fn!(the_forwarder_can_only_administer_the_network).long(),
+    test_fn!(the_status_names_each_process_that_could_not_be_confined).long(),
+    test_fn!(no_process_of_the_same_user_opens_the_daemons_memory).long(),
+    test_fn!(a_reload_reads_files_and_opens_ports_that_only_root_may).long(),
+    test_fn!(root_follows_no_link_of_the_daemons_user).long(),
+    test_fn!(no_port_is_free_during_an_upgrade_or_a_reload).long(),
     test_fn!(a_killed_daemon_is_replaced),
-    test_fn!(a_node_stops_and_continues_with_its_launcher),
+    test_fn!(a_node_stops_and_continues_with_its_launcher).long(),
 ];
 
 /// `CAP_NET_ADMIN` and `CAP_NET_RAW`.

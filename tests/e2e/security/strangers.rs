@@ -21,16 +21,16 @@ use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_with_a_wrong_secret_changes_nothing),
-    test_fn!(a_node_of_another_cluster_changes_nothing),
-    test_fn!(a_node_with_a_wrong_secret_does_not_take_an_address_that_answers),
-    test_fn!(of_two_nodes_without_communication_one_takes_the_vip),
+    test_fn!(a_node_of_another_cluster_changes_nothing).long(),
+    test_fn!(a_node_with_a_wrong_secret_does_not_take_an_address_that_answers).long(),
+    test_fn!(of_two_nodes_without_communication_one_takes_the_vip).long(),
     test_fn!(of_two_nodes_without_communication_one_takes_an_ipv6_vip).long(),
-    test_fn!(a_second_node_of_the_holders_name_changes_nothing),
-    test_fn!(a_second_node_of_the_backups_name_changes_nothing),
-    test_fn!(random_datagrams_change_nothing),
+    test_fn!(a_second_node_of_the_holders_name_changes_nothing).long(),
+    test_fn!(a_second_node_of_the_backups_name_changes_nothing).long(),
+    test_fn!(random_datagrams_change_nothing).long(),
     test_fn!(replayed_datagrams_change_nothing),
     test_fn!(a_flood_of_false_datagrams_does_not_delay_a_takeover).heavy(),
-    test_fn!(a_forged_claim_is_counted_and_answered),
+    test_fn!(a_forged_claim_is_counted_and_answered).long(),
 ];
 
 /// The ports between the nodes.

@@ -29,7 +29,7 @@ use script::Server;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(outside every_keyword_of_a_check_that_the_importer_accepts_has_a_row),
     test_fn!(haproxy_sends_the_same_bytes_and_has_the_same_verdicts),
-    test_fn!(keepalived_sends_the_same_bytes_and_has_the_same_verdicts),
+    test_fn!(keepalived_sends_the_same_bytes_and_has_the_same_verdicts).long(),
     test_fn!(real_servers::nginx_gets_the_same_verdicts).long(),
     test_fn!(real_servers::postgres_gets_the_same_verdicts).long(),
     test_fn!(real_servers::mariadb_gets_the_same_verdicts).long(),
