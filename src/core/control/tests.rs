@@ -582,7 +582,7 @@ fn count_instructions(test: &str, sizes: [u32; 2], work: impl Fn(u32)) -> Option
                 "--toggle-collect=*::counted",
             ])
             .arg(std::env::current_exe().unwrap())
-            .arg(test)
+            .args(["--include-ignored", test])
             .env(SIZE, size.to_string())
             .output()
             .ok()?;
@@ -617,6 +617,7 @@ fn counted(node: &mut TestNode, inputs: Vec<Input>) {
 }
 
 #[test]
+#[ignore = "it takes long without optimization: tests/run --long"]
 fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends() {
     let work = |backends| {
         let names: Vec<String> = (0..backends).map(|number| format!("b{number}")).collect();
@@ -675,6 +676,7 @@ fn holder_of(vips: u32) -> TestNode {
 }
 
 #[test]
+#[ignore = "it takes long without optimization: tests/run --long"]
 fn the_instructions_for_a_renewed_hold_do_not_grow_with_the_number_of_vips() {
     let work = |vips| {
         let mut node = holder_of(vips);

@@ -374,7 +374,7 @@ pub(super) fn in_own_process(test: &str, body: impl FnOnce()) {
     }
     let program = std::env::current_exe().unwrap();
     let output = Command::new(program)
-        .args(["--exact", test])
+        .args(["--include-ignored", "--exact", test])
         .env(IS_OWN_PROCESS, "1")
         .output()
         .unwrap();

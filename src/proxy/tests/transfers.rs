@@ -234,6 +234,7 @@ fn connect_with_small_buffer(address: SocketAddr) -> TcpStream {
 /// The second 50,000 connections need no more memory than the first. In its own process, because
 /// memory and file descriptors are those of the whole process.
 #[test]
+#[ignore = "it takes long without optimization: tests/run --long"]
 fn a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory() {
     in_own_process(
         "tests::transfers::a_hundred_thousand_connections_leak_neither_file_descriptors_nor_memory",
