@@ -184,6 +184,9 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
             found.needs_restart.push(format!("`{}`{of}", key.path));
         } else if key.owner.is_empty() {
             found.changed.push(key.path.to_owned());
+        } else if key.path == key::CHECK_COMMAND.setting.path && key.part == ValueKey::SERVER_CHECK
+        {
+            found.changed.push(format!("check {} changed", key.owner));
         } else {
             found.changed.push(format!(
                 "{}: {}",
@@ -368,6 +371,11 @@ listen = ["*:25"]
                 "web: timeout.client",
             ),
             ("[\"true\"]", "[\"false\"]", "disk: command"),
+            (
+                "command = [\"true\"]",
+                "type = \"tcp\"\nport = 80",
+                "disk: command, check disk changed",
+            ),
             (
                 "[[check]]",
                 "[metrics]\ndetail = \"holder\"\n[[check]]",

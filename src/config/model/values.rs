@@ -18,6 +18,11 @@ pub(crate) struct ValueKey {
     pub(crate) part: String,
 }
 
+impl ValueKey {
+    /// The `part` of `check.command` that has all options with which a `[[check]]` tests a server.
+    pub(crate) const SERVER_CHECK: &str = "server";
+}
+
 impl Values {
     /// One line per option. Text is escaped, so that no value can look like another line.
     pub(crate) fn lines(&self) -> String {

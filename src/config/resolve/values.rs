@@ -27,7 +27,7 @@ fn add_section(values: &mut Values, section: &Section, owner: &str) {
             values,
             key::CHECK_COMMAND.setting,
             owner,
-            "server",
+            ValueKey::SERVER_CHECK,
             shared.into_iter().map(line).collect(),
         );
     }
