@@ -109,7 +109,7 @@ impl Problem {
                 of_node(node, message, "ask again in a few seconds")
             }
             Self::NodeNotReady { unmet } => {
-                let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; with a majority it votes only `hang_timeout` after its start; see its log";
+                let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; with a majority it votes only `hang_timeout` after its start or the quorum's; see its log";
                 of_node(
                     node,
                     format!("`{node}` is not ready{}", list(": ", unmet, ", ")),
@@ -280,8 +280,8 @@ impl Problem {
             ),
             Self::VoterStarting { member } => of_cluster(
                 member,
-                format!("`{member}` has just started, and doesn't vote yet"),
-                "it votes a little more than `hang_timeout` after its start; stop no other node until then",
+                format!("`{member}` doesn't vote yet"),
+                "it votes a little more than `hang_timeout` after its start, or after the reload that turns the quorum on; stop no other node until then",
             ),
             Self::NameTaken { peer } => {
                 let hint =
@@ -825,7 +825,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             format!(
                 "`{node}` has handed `{vip}` over because its services could not be reached, and no path check has succeeded since"
             ),
-            "try the VIP as a client; a node can't check forwarded services while connections from before the move continue on it",
+            "try the VIP as a client, and run `sudo chinthe doctor` on that node; with `forward = \"kernel\"`, its checks wait until its old connections have ended",
         ),
         PathFault::Spreading {
             vip,
@@ -851,7 +851,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 chains.text(" in ", ", ", String::clone),
                 ports.text("; the checks need ", ", ", String::clone)
             ),
-            "`sudo chinthe doctor` on that node prints the commands for ufw, firewalld or nftables; a proxied service needs `input` and `output`, one in the kernel needs `forward`",
+            "`sudo chinthe doctor` on that node prints the commands for ufw, firewalld or nftables",
         ),
     }
 }

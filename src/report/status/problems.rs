@@ -363,7 +363,7 @@ problems! {
     NodeUnlisted(member: String) "node_unlisted" Degraded Cluster after 0 s:
         "A majority is needed, and a running node is not in `[cluster.nodes]`. Its vote doesn't count.";
     VoterStarting(member: String) "voter_starting" Degraded Cluster after 0 s:
-        "Another node has just started, and doesn't vote yet.";
+        "Another node doesn't vote yet, because it has just started or turned the quorum on.";
     NameTaken(peer: Peer) "name_taken" Degraded Node after 0 s:
         "Two nodes have the same name.";
     PeerRefused(peer: Peer, mismatch: Mismatch) "peer_refused" Degraded Node after 0 s:
