@@ -5,6 +5,7 @@
 //! find the remaining faults.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr};
 use std::ops::RangeInclusive;
 use std::process::Command;
 
@@ -46,6 +47,10 @@ struct Firewall {
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     let needed = needed_ports(case);
     let mut findings = check_ports(case, &needed);
+    // The commands that open a port do that for both IP versions.
+    if findings.iter().all(|finding| finding.level == Level::Ok) {
+        findings.extend(check_other_version(case));
+    }
     let checked = &checked_ports(case) - &needed;
     if !checked.is_empty() {
         let closed = check_ports(case, &checked)
@@ -60,6 +65,32 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         }));
     }
     findings
+}
+
+/// The closed ports of the VIPs' addresses whose IP version is not that of this node's address.
+fn check_other_version(case: &Case) -> Vec<Finding> {
+    let is_ipv6 = !case.identity.address.is_ipv6();
+    let has_version = |ip: IpAddr| ip.is_ipv6() == is_ipv6;
+    let mut needed = BTreeSet::new();
+    for vip in &case.config.vips {
+        if vip.ips().any(has_version) {
+            needed.extend(vip.local_ports.iter().map(|port| ("tcp", *port)));
+            needed.extend(proxied_ports(case, has_version));
+        }
+    }
+    if needed.is_empty() {
+        return Vec::new();
+    }
+    let version = if is_ipv6 { "IPv6" } else { "IPv4" };
+    let firewalls = find_firewalls(case, is_ipv6);
+    let findings = firewalls.iter().map(|firewall| firewall.judge(&needed));
+    let closed = findings.filter(|finding| finding.level != Level::Ok);
+    closed
+        .map(|finding| Finding {
+            message: format!("for {version}, {}", finding.message),
+            ..finding
+        })
+        .collect()
 }
 
 /// The ports of this host to which a `[[check]]` only connects, if there is no service. `init` writes
@@ -90,25 +121,20 @@ pub(super) fn check_ports(case: &Case, needed: &BTreeSet<(&'static str, u16)>) -
             "run `sudo chinthe doctor`",
         )];
     }
-    let managed = || read_ufw(&run("ufw", &["status", "verbose"])?);
-    let firewalls = match managed().or_else(|| find_firewalld(case)) {
-        Some(firewall) => vec![firewall],
-        None => {
-            let family = if case.identity.address.is_ipv4() {
-                "ip"
-            } else {
-                "ip6"
-            };
-            read_nftables(
-                &run("nft", &["--numeric", "--terse", "list", "ruleset"]).unwrap_or_default(),
-                family,
-            )
-        }
-    };
-    firewalls
+    find_firewalls(case, case.identity.address.is_ipv6())
         .iter()
         .map(|firewall| firewall.judge(needed))
         .collect()
+}
+
+/// The firewalls that filter the incoming packets of one IP version.
+fn find_firewalls(case: &Case, is_ipv6: bool) -> Vec<Firewall> {
+    let ufw = run("ufw", &["status", "verbose"]).and_then(|status| read_ufw(&status, is_ipv6));
+    if let Some(firewall) = ufw.or_else(|| find_firewalld(case)) {
+        return vec![firewall];
+    }
+    let ruleset = run("nft", &["--numeric", "--terse", "list", "ruleset"]).unwrap_or_default();
+    read_nftables(&ruleset, if is_ipv6 { "ip6" } else { "ip" })
 }
 
 /// The ports at which packets from other machines arrive. Those of `forward = "kernel"` pass the
@@ -129,16 +155,20 @@ pub(super) fn needed_ports(case: &Case) -> BTreeSet<(&'static str, u16)> {
             .as_ref()
             .map(|node| ("tcp", node.port)),
     );
-    for service in config
-        .services
-        .iter()
-        .filter(|service| service.forward == Forward::Proxy)
-    {
+    ports.extend(proxied_ports(case, |_| true));
+    ports
+}
+
+/// The ports at which the proxy listens on one of the selected addresses, without the loopback.
+fn proxied_ports(case: &Case, is_selected: impl Fn(IpAddr) -> bool) -> Vec<(&'static str, u16)> {
+    let mut ports = Vec::new();
+    let services = case.config.services.iter();
+    for service in services.filter(|service| service.forward == Forward::Proxy) {
         let protocol = service.transport.as_str();
         let public = service
             .listen
             .iter()
-            .filter(|address| !address.ip().is_loopback());
+            .filter(|address| !address.ip().is_loopback() && is_selected(address.ip()));
         ports.extend(public.map(|address| (protocol, address.port())));
     }
     ports
@@ -300,11 +330,16 @@ pub(super) fn run(program: &str, arguments: &[&str]) -> Option<String> {
         .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Reads the output of `ufw status verbose`. `None` if ufw is inactive, or allows incoming packets
-/// by default.
-fn read_ufw(status: &str) -> Option<Firewall> {
+/// Reads the rules of one IP version from the output of `ufw status verbose`. `None` if ufw is
+/// inactive, or allows incoming packets by default.
+fn read_ufw(status: &str, is_ipv6: bool) -> Option<Firewall> {
+    let is_ipv6_word = |word: &str| {
+        let address = word.split('/').next().unwrap_or_default();
+        word == "(v6)" || address.parse::<Ipv6Addr>().is_ok()
+    };
     let destinations = status
         .lines()
+        .filter(|line| line.split(' ').any(is_ipv6_word) == is_ipv6)
         .filter_map(|line| line.split_once("ALLOW IN").or(line.split_once("LIMIT IN")));
     let rules: Vec<Vec<Ports>> = destinations
         .map(|(to, _)| to.split(' ').flat_map(parse_ports).collect())
@@ -443,16 +478,29 @@ mod tests {
             7780/tcp                   ALLOW IN    Anywhere\n\
             7781/udp                   DENY IN     Anywhere\n";
         assert_eq!(
-            report(&read_ufw(status).unwrap()),
+            report(&read_ufw(status, false).unwrap()),
             "error ufw blocks 7780-7781/udp hint: to open the ports, run: sudo ufw allow 7780:7781/udp"
         );
         let with_subnet = format!("{status}Anywhere  ALLOW IN  192.0.2.0/24\n");
         assert!(
-            report(&read_ufw(&with_subnet).unwrap())
+            report(&read_ufw(&with_subnet, false).unwrap())
                 .starts_with("warning ufw may block 7780-7781/udp")
         );
-        assert!(read_ufw("Status: inactive\n").is_none());
-        assert!(read_ufw(&status.replace("deny (", "allow (")).is_none());
+        assert!(read_ufw("Status: inactive\n", false).is_none());
+        assert!(read_ufw(&status.replace("deny (", "allow ("), false).is_none());
+    }
+
+    #[test]
+    fn a_rule_of_ufw_opens_its_port_for_one_ip_version() {
+        let status = "Status: active\nDefault: deny (incoming)\n\n\
+            80,443,8001/tcp           ALLOW IN    Anywhere\n\
+            7780:7781/udp             ALLOW IN    Anywhere\n\
+            80/tcp (Nginx HTTP (v6))  ALLOW IN    Anywhere (v6)\n\
+            8001/tcp (v6)             ALLOW IN    Anywhere (v6)\n\
+            53,7780:7781/udp          ALLOW IN    2001:db8::/64\n";
+        let verdict = |is_ipv6| report(&read_ufw(status, is_ipv6).unwrap());
+        assert!(verdict(false).starts_with("error ufw blocks 53/udp hint"));
+        assert!(verdict(true).starts_with("error ufw blocks 443/tcp hint"));
     }
 
     #[test]
