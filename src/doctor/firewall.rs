@@ -51,6 +51,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     if findings.iter().all(|finding| finding.level == Level::Ok) {
         findings.extend(check_other_version(case));
     }
+    findings.extend(check_rules_for_nodes(case));
     let checked = &checked_ports(case) - &needed;
     if !checked.is_empty() {
         let closed = check_ports(case, &checked)
@@ -91,6 +92,38 @@ fn check_other_version(case: &Case) -> Vec<Finding> {
             ..finding
         })
         .collect()
+}
+
+/// Warns if ufw admits all packets of other nodes. Their path checks then pass at a port that is
+/// closed for clients.
+fn check_rules_for_nodes(case: &Case) -> Option<Finding> {
+    // keepalived's packets may need such a rule until the migration has ended.
+    let vips = &case.config.vips;
+    if vips.is_empty() || vips.iter().any(|vip| vip.vrrp.is_some()) {
+        return None;
+    }
+    let nodes = case.config.cluster.nodes.values();
+    let others = nodes.filter(|address| **address != case.identity.address);
+    let status = run("ufw", &["status", "verbose"])?;
+    judge_rules_for_nodes(&status, &others.collect::<Vec<_>>())
+}
+
+fn judge_rules_for_nodes(ufw_status: &str, nodes: &[&IpAddr]) -> Option<Finding> {
+    let mut commands = Vec::new();
+    for line in ufw_status.lines() {
+        let words = line.split_whitespace().filter(|word| *word != "(v6)");
+        if let ["Anywhere", "ALLOW", "IN", source, ..] = words.collect::<Vec<_>>()[..]
+            && source.parse().is_ok_and(|ip: IpAddr| nodes.contains(&&ip))
+        {
+            commands.push(format!("sudo ufw delete allow from {source}"));
+        }
+    }
+    let message = "ufw admits all packets of another node, so its path checks miss a port that is closed for clients";
+    let hint = commands_hint(
+        "open the ports that the nodes need, also SSH. Then",
+        &commands,
+    );
+    (!commands.is_empty()).then(|| Finding::warning(message, hint))
 }
 
 /// The ports of this host to which a `[[check]]` only connects, if there is no service. `init` writes
@@ -501,6 +534,21 @@ mod tests {
         let verdict = |is_ipv6| report(&read_ufw(status, is_ipv6).unwrap());
         assert!(verdict(false).starts_with("error ufw blocks 53/udp hint"));
         assert!(verdict(true).starts_with("error ufw blocks 443/tcp hint"));
+    }
+
+    #[test]
+    fn a_rule_of_ufw_that_admits_all_packets_of_a_node_is_a_warning() {
+        let narrow = "7780:7781/udp  ALLOW IN  192.0.2.2\nAnywhere  ALLOW IN  192.0.2.9\n";
+        let node = IpAddr::from([192, 0, 2, 2]);
+        assert_eq!(judge_rules_for_nodes(narrow, &[&node]), None);
+        let wide = format!("{narrow}Anywhere  ALLOW IN  192.0.2.2  # keepalived\n");
+        let finding = judge_rules_for_nodes(&wide, &[&node]).unwrap();
+        assert_eq!(finding.level, Level::Warning);
+        assert!(
+            finding
+                .hint
+                .ends_with("sudo ufw delete allow from 192.0.2.2")
+        );
     }
 
     #[test]
