@@ -15,11 +15,13 @@ use socket2::{Domain, Socket, Type};
 
 use super::client::{Client, work_through};
 use super::{await_well, machines, read, serve, start_keepalived, stop_keepalived, wait_for};
+use crate::support::firewall::{accept_packets, nft};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
+use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::reload::tell;
-use crate::support::scene::{VIP, holder};
+use crate::support::scene::{self, VIP};
 use crate::support::servers::run;
 use crate::support::tls::{Connector, Stream};
 
@@ -369,9 +371,21 @@ fn test(sandbox: Sandbox, program: &str, options: &str) -> Outcome {
     work_through(&[&client], "the holder is drained", || {
         Ok(tell(&lab, &["drain", "--node", drained.name()])?)
     })?;
-    assert_ne!(holder(drained).as_deref(), Some(drained.name()));
+    assert_ne!(scene::holder(drained).as_deref(), Some(drained.name()));
     assert!(finish_request(open)?.ends_with(b" 200"));
     tell(&lab, &["ready", "--node", drained.name()])?;
+
+    let holder = await_well(&lab)?;
+    let backup = lab.nodes().iter().find(|node| node.name() != holder.name());
+    let backup = backup.ok_or("a pair has a backup")?.machine();
+    work_through(&[&client], "a backup's proxy loses its web servers", || {
+        let rule = "ip daddr { 192.168.56.11, 192.168.56.12 } tcp dport 80 reject with tcp reset";
+        let chain = format!("chain out {{ type filter hook output priority -10; {rule}; }}");
+        nft(backup, &[&format!("table inet fault {{ {chain}; }}")])?;
+        await_problem(&lab, holder.name(), "check_fails", &["`site`"])
+    })?;
+    accept_packets(backup)?;
+    await_well(&lab)?;
 
     work_through(&[&client], "a web server stops", || {
         Ok(lab.web("web1")?.stop()?)
