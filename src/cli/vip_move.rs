@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::output::{print, print_report};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{self, ServerAddress};
-use chinthe_report::status::{Candidate, Status, Vip};
+use chinthe_report::status::{Candidate, ProblemKind, Status, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest
 /// interval is 40 s.
@@ -136,7 +136,9 @@ impl Goal {
                 delay_of_drain(vip, node, holder(before, &vip.name) == Some(node))
             }
             Self::Ready(node) if !is_witness(node) => delay_of_return(vip, candidate(vip, node)?),
-            Self::Moved { vip: name, node } if is_in_group(vip, name) => delay_of_move(vip, node),
+            Self::Moved { vip: name, node } if is_in_group(vip, name) => {
+                delay_of_move(status, vip, node)
+            }
             Self::Home(name) if is_in_group(vip, name) => delay_of_home(vip),
             Self::Ready(_) | Self::Moved { .. } | Self::Home(_) => None,
         });
@@ -250,18 +252,21 @@ fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     (was_holder && vip.holder.is_none()).then(|| without_holder(vip))
 }
 
-fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
-    let target = candidate(vip, node);
-    (vip.holder.as_deref() != Some(node)).then(|| Delay {
-        is_blocked: target.is_none_or(|target| !target.eligible),
-        text: format!(
-            "`{}` has not moved to `{node}`: {}",
-            vip.name,
-            target.map_or(
-                "it does not run, or its configuration has no such VIP",
-                reason
-            )
+fn delay_of_move(status: &Status, vip: &Vip, node: &str) -> Option<Delay> {
+    let failed_check = status.problems.iter().find(|problem| {
+        problem.kind == ProblemKind::CheckFails && problem.nodes.iter().any(|name| name == node)
+    });
+    let (is_blocked, cause) = match (candidate(vip, node), failed_check) {
+        (None, _) => (
+            true,
+            "it does not run, or its configuration has no such VIP",
         ),
+        (Some(target), Some(problem)) if target.eligible => (true, problem.message.as_str()),
+        (Some(target), _) => (!target.eligible, reason(target)),
+    };
+    (vip.holder.as_deref() != Some(node)).then(|| Delay {
+        is_blocked,
+        text: format!("`{}` has not moved to `{node}`: {cause}", vip.name),
     })
 }
 

@@ -1,6 +1,7 @@
 //! This node as a candidate for one VIP: whether it is eligible, its priority, and whether it would
 //! replace a living holder.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,8 @@ pub(crate) struct Candidate {
     current_disadvantage: Option<Reason>,
     /// Whether this node has been worse than another for long enough to yield.
     comparison: Comparison,
+    /// An operator's move doesn't count now, because the program fails on its destination.
+    is_move_suspended: bool,
     /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
     /// The highest effective priority during the current hold.
@@ -122,6 +125,7 @@ impl Candidate {
             no_preempt_reason: None,
             current_disadvantage: None,
             comparison: Comparison::default(),
+            is_move_suspended: false,
             has_had_holder: false,
             peak_priority: 0,
             link: None,
@@ -241,6 +245,9 @@ impl Candidate {
         self.update_priority(term.is_some(), context);
         self.peak_priority = self.peak_priority.max(self.priority());
         self.update_eligibility(context);
+        self.is_move_suspended = self
+            .moved_to
+            .is_some_and(|destination| self.has_more_failed_checks(destination, context));
         self.no_preempt_reason = match state {
             VipState::Active if self.priority() == ADDRESS_OWNER => None,
             VipState::Active => self.no_preempt_reason_in_conflict(context),
@@ -272,6 +279,20 @@ impl Candidate {
             matches!(tracked, Tracked::Check(check) if counts(check)) && !passes()
         });
         failed.take(MAX_FAILED_CHECKS).count() as u8
+    }
+
+    /// Whether more checks of the VIP's program fail on `node` than on another eligible node.
+    fn has_more_failed_checks(&self, node: MemberId, context: &Context<'_>) -> bool {
+        let mut counts = BTreeMap::new();
+        for (id, member, vip) in context.members.advertising(self.settings.id) {
+            if vip.state != VipState::Initialize && member.is_responsive(context.now) {
+                counts.insert(id, vip.failed_checks);
+            }
+        }
+        if self.ineligibility.is_none() {
+            counts.insert(context.me, self.count_failed_checks(context));
+        }
+        counts.get(&node) > counts.values().min()
     }
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
@@ -587,7 +608,7 @@ impl Candidate {
         if self.follows_leader() {
             self.group.holder
         } else {
-            self.moved_to
+            self.moved_to.filter(|_| !self.is_move_suspended)
         }
     }
 

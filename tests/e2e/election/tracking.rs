@@ -1,19 +1,23 @@
 //! Tracked commands, interfaces and files. Holders and priorities are those of keepalived 2.2.7 in
 //! the same situations.
 
+use std::error::Error;
 use std::fs;
+use std::net::TcpListener;
 
 use chinthe_lab::{ConfigSource, LabError, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
+use crate::support::reload::tell;
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_that_hangs_loses_its_weight),
     test_fn!(an_interface_without_a_link_lowers_the_priority_or_excludes_the_node).long(),
     test_fn!(the_number_in_a_file_multiplies_the_weight).long(),
+    test_fn!(a_move_counts_only_while_the_program_runs_on_its_destination).long(),
 ];
 
 fn config(check: &str, weight: i16) -> String {
@@ -55,6 +59,29 @@ fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
     expect(&scene, "ha1", [103, 102])?;
     fs::write(scene.lab.machine("ha1")?.run_directory().join("hang"), "")?;
     Ok(expect(&scene, "ha2", [101, 102])?)
+}
+
+fn a_move_counts_only_while_the_program_runs_on_its_destination(sandbox: Sandbox) -> Outcome {
+    let check = "type = 'tcp'\nport = 8080\ninterval = '200ms'\ntimeout = '2s'";
+    let text = config(check, 60).replace("[[vip]]", "[[vip]]\nlocal_ports = [8080]");
+    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
+    let start_program = |name| -> Result<TcpListener, Box<dyn Error>> {
+        let namespace = scene.lab.machine(name)?.namespace();
+        Ok(namespace.within(|| TcpListener::bind("0.0.0.0:8080"))?)
+    };
+    let _on_ha1 = start_program("ha1")?;
+    let on_ha2 = start_program("ha2")?;
+    expect(&scene, "ha1", [161, 160])?;
+    await_none(&scene.lab, &["ha1", "ha2"])?;
+    tell(&scene.lab, &["move", "vi_1", "ha2"])?;
+    drop(on_ha2);
+    expect(&scene, "ha1", [161, 100])?;
+
+    let mut again = scene.node("ha1")?.command();
+    let error = again.args(["move", "vi_1", "ha2"]).exit_with(&[1])?;
+    assert!(error.contains("`it` fails on `ha2`"), "{error}");
+    let _on_ha2 = start_program("ha2")?;
+    Ok(expect(&scene, "ha2", [161, 160])?)
 }
 
 fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
