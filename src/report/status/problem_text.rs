@@ -797,7 +797,9 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 PathError::Lossy => {
                     "a part of the attempts fails, perhaps those to one of its backends"
                 }
-                PathError::NoListener => "its program doesn't listen at each address of the VIP",
+                PathError::NoListener => {
+                    "its program doesn't listen, or not at each address of the VIP"
+                }
                 PathError::NoBackend => "its backends accept no connections",
             };
             (
