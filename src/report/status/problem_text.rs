@@ -531,7 +531,7 @@ impl Problem {
                         format!("try its command on that node; {RESTRICTIONS}")
                     }
                     Checked::Server => {
-                        "look at the server that it checks, and try it from that node".to_owned()
+                        "look at the server that it checks, and try it from that node; without `address` that is 127.0.0.1, so a program must not listen only at the VIP".to_owned()
                     }
                     Checked::Process(process) => format!("start `{process}` on that node"),
                     Checked::Interface(interface) => {
