@@ -98,8 +98,8 @@ impl Test {
         Self { timeout, ..self }
     }
 
-    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it needs a database or a
-    /// browser, or it takes long.
+    /// Leaves the test to `tests/run --long`, which passes `--ignored`: it is a variant of another
+    /// test, needs a database or a browser, or takes long.
     pub(crate) const fn long(self) -> Self {
         Self {
             is_long: true,
