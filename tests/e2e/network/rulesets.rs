@@ -1,7 +1,7 @@
 //! Compares the nftables rules of each mode with the listings in `rulesets/`, so that a diff shows
 //! each change.
 //!
-//! `CHINTHE_UPDATE_SNAPSHOTS=1 cargo e2e -- rulesets` writes the files.
+//! `CHINTHE_UPDATE_SNAPSHOTS=1 cargo e2e -- rulesets --include-ignored` writes the files.
 
 use std::path::Path;
 use std::{env, fs};
