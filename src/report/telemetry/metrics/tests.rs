@@ -360,6 +360,21 @@ fn the_problems_of_a_node_have_their_subjects_and_leave_out_notes_and_other_node
 }
 
 #[test]
+fn a_scrape_in_the_middle_of_a_move_has_no_outage() {
+    let mut status = status();
+    status.vips[0].local_ports = vec![443];
+    status.services[0].outage = Some(crate::status::Outage::NoHolder);
+    let count_outages = |status: &Status| {
+        let scrape = scrape(&metrics(), status);
+        let series = scrape.of("chinthe_outage");
+        series.iter().map(|one| scrape.value(one)).sum::<f64>() as usize
+    };
+    assert_eq!(count_outages(&status), 2);
+    status.problems.clear();
+    assert_eq!(count_outages(&status), 0);
+}
+
+#[test]
 fn every_series_exists_from_the_start_at_zero() {
     let scrape = scrape(&metrics(), &status());
     for (name, series) in [
