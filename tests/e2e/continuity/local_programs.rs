@@ -11,7 +11,7 @@ use std::time::Duration;
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, TARGET_IPV6, holds_within};
 use socket2::{Domain, Socket, Type};
 
-use crate::support::firewall::drop_packets;
+use crate::support::firewall::{await_spreading, drop_packets};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::problems::{await_listed, await_none, await_problem};
@@ -146,9 +146,9 @@ impl Cluster {
             shares.is_some_and(|shares| shares.keys().eq(names))
         };
         let all_agree = || self.lab.nodes().iter().all(agrees);
-        Ok(self
-            .lab
-            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, all_agree)?)
+        self.lab
+            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, all_agree)?;
+        await_spreading(&self.lab, names)
     }
 
     /// Waits until the status of a node shows this number of draining connections.

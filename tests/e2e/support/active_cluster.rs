@@ -9,6 +9,7 @@ use std::{io, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Node, SESSIONS_PORT, Sandbox, TARGET_IPV6};
 
+use crate::support::firewall::await_spreading;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
@@ -105,7 +106,8 @@ impl Cluster {
         self.node(number).command().args(words.split(' ')).succeed()
     }
 
-    /// Waits until these nodes, and a router, give new connections to exactly these nodes.
+    /// Waits until these nodes, and the router or the holder, give new connections to exactly
+    /// these nodes.
     pub(crate) fn await_shares(&self, nodes: &[usize]) -> Outcome {
         let names: Vec<String> = nodes.iter().map(|number| format!("ha{number}")).collect();
         let agrees = |number: &usize| {
@@ -121,7 +123,7 @@ impl Cluster {
         if self.is_routed {
             racks::await_routes(&self.lab, nodes)
         } else {
-            Ok(())
+            await_spreading(&self.lab, &names)
         }
     }
 

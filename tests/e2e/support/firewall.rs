@@ -3,11 +3,12 @@
 use std::error::Error;
 use std::fs;
 
+use chinthe_core::Mac;
 use chinthe_lab::{Lab, Machine, Node};
 
-use crate::support::harness::Outcome;
+use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::{Scene, WAIT_TIMEOUT};
+use crate::support::scene::{Scene, WAIT_TIMEOUT, holder};
 
 /// Runs nft(8), which has to succeed. Returns its output.
 pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
@@ -25,6 +26,41 @@ pub(crate) fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
     let is_listed =
         || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
     Ok(scene.lab.wait_for(table, WAIT_TIMEOUT, is_listed)?)
+}
+
+/// Waits until the holder's kernel spreads new connections over exactly these nodes, which are in
+/// the lab's order. The status has the shares earlier, because the guard installs them afterwards.
+pub(crate) fn await_spreading(lab: &Lab, names: &[impl AsRef<str>]) -> Outcome {
+    if !is_installed("nft", "nftables") {
+        return Ok(());
+    }
+    let names: Vec<&str> = names.iter().map(AsRef::as_ref).collect();
+    let observer = lab.node(names[0])?;
+    let is_spreading = || {
+        let holder = holder(observer).and_then(|name| lab.node(&name).ok());
+        holder.is_some_and(|holder| spreading_targets(lab, holder).as_ref() == Some(&names))
+    };
+    let what = format!("the holder to spread over {names:?}");
+    Ok(lab.wait_for(&what, WAIT_TIMEOUT, is_spreading)?)
+}
+
+/// The nodes that have buckets in the holder's spreading rule. `None` if nft(8) fails.
+fn spreading_targets<'a>(lab: &'a Lab, holder: &'a Node) -> Option<Vec<&'a str>> {
+    let mut list = holder.machine().command("nft");
+    let ruleset = list.args(["list", "ruleset", "netdev"]).succeed().ok()?;
+    let Some(rule) = ruleset.lines().find(|line| line.contains("jhash")) else {
+        return Some(vec![holder.name()]);
+    };
+    let mut words = rule.split(' ').skip_while(|word| *word != "mod");
+    let buckets: usize = words.nth(1)?.parse().ok()?;
+    // The rule's map leaves the holder's own buckets out.
+    let has_own_bucket = rule.matches(" : ").count() < buckets;
+    let has_bucket = |node: &&Node| {
+        let is_in_map = rule.contains(&Mac(node.machine().mac()).to_string());
+        is_in_map || node.name() == holder.name() && has_own_bucket
+    };
+    let targets = lab.nodes().iter().filter(has_bucket);
+    Some(targets.map(Node::name).collect())
 }
 
 /// Lists the node's rules in both formats, and saves them as a firewall file. nft(8) has to accept
