@@ -253,15 +253,23 @@ fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
 }
 
 fn delay_of_move(status: &Status, vip: &Vip, node: &str) -> Option<Delay> {
-    let failed_check = status.problems.iter().find(|problem| {
-        problem.kind == ProblemKind::CheckFails && problem.nodes.iter().any(|name| name == node)
+    // These problems can suspend a move.
+    let kinds = [
+        ProblemKind::CheckFails,
+        ProblemKind::ServiceWithoutBackend,
+        ProblemKind::PathAvoided,
+    ];
+    let fault = status.problems.iter().find(|problem| {
+        kinds.contains(&problem.kind) && problem.nodes.iter().any(|name| name == node)
     });
-    let (is_blocked, cause) = match (candidate(vip, node), failed_check) {
+    let (is_blocked, cause) = match (candidate(vip, node), fault) {
         (None, _) => (
             true,
             "it does not run, or its configuration has no such VIP",
         ),
-        (Some(target), Some(problem)) if target.eligible => (true, problem.message.as_str()),
+        (Some(target), Some(problem)) if target.eligible && !takes_over(target) => {
+            (true, problem.message.as_str())
+        }
         (Some(target), _) => (!target.eligible, reason(target)),
     };
     (vip.holder.as_deref() != Some(node)).then(|| Delay {

@@ -179,8 +179,8 @@ fn check_ring(world: &World, vip: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// The holder is the node to which the VIP is pinned, else the best candidate that preempts, else
-/// any candidate.
+/// The holder is the node to which the VIP is pinned unless that has a fault, else the best
+/// candidate that preempts, else any candidate.
 fn check_best_holder(
     world: &World,
     vip: usize,
@@ -190,9 +190,16 @@ fn check_best_holder(
     let Some((_, priority)) = candidates.iter().find(|(index, _)| *index == holder) else {
         return Err(format!("n{} holds it but is not eligible", holder + 1));
     };
+    let has_backends = |index: usize| reached_backends(world, index) > 0;
+    let lacks_backends = |index: usize| {
+        world.machines[index].node.service.is_some()
+            && !has_backends(index)
+            && candidates.iter().any(|(other, _)| has_backends(*other))
+    };
+    let is_faulty = |index: usize| lacks_backends(index) || has_path_failure(world, vip, index);
     if let Some((pinned, _)) = candidates
         .iter()
-        .find(|(index, _)| is_pinned(world, vip, *index))
+        .find(|(index, _)| is_pinned(world, vip, *index) && !is_faulty(*index))
     {
         let error = format!(
             "n{} holds it, but it is pinned to n{}",

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use chinthe_core::paths::{Clients, Host, Way};
-use chinthe_core::{Input, ListenerState, PathFailure, PortId};
+use chinthe_core::{Input, ListenerState, OverrideTarget, OverrideValue, PathFailure, PortId};
 
 use crate::converged::converged;
-use crate::faults::Fault;
-use crate::machine::{Common, Listens, Node, PathFaults, vip_address};
+use crate::faults::{Fault, OperatorCommand};
+use crate::machine::{Common, Listens, Node, PathFaults, member, vip_address, vip_name};
 use crate::takeover::{cluster_of, cluster_with};
 use crate::trace::Trace;
 use crate::world::World;
@@ -239,6 +239,35 @@ fn a_vip_returns_when_the_closed_ports_are_open_again() {
         (failure(&world, 0), converged(&world)),
         (None, Ok(vec![Some(0)]))
     );
+}
+
+#[test]
+fn each_move_tries_a_node_that_fails_the_checks_once() {
+    let move_to_backup = Fault::Command(OperatorCommand {
+        machine: 0,
+        target: OverrideTarget::Vip { vip: vip_name(0) },
+        value: OverrideValue::Holder(Some(member(1))),
+        lasting: None,
+    });
+    let faults = Faults {
+        as_holder: &[1],
+        ..Faults::default()
+    };
+    for majority in [false, true] {
+        let common = Common {
+            gossip: Some(STEP),
+            ..checked(majority)
+        };
+        let mut world = cluster_with(3, 1, &common);
+        for number in 1..=2 {
+            world.inject(&move_to_backup);
+            assert_eq!(run(&mut world, faults, 20).0, [0, 1, 0], "move {number}");
+        }
+        world.inject(&Fault::Upgrade(1));
+        assert_eq!(run(&mut world, faults, 20).0, [0]);
+        world.inject(&move_to_backup);
+        assert_eq!(run(&mut world, Faults::default(), 20).0, [0, 1]);
+    }
 }
 
 #[test]

@@ -289,6 +289,44 @@ fn a_holder_whose_checks_confirm_the_failures_of_its_clients_hands_over_at_once(
 }
 
 #[test]
+fn a_move_is_suspended_while_only_its_destination_has_lost_the_backends() {
+    let common = Common {
+        backends: 1,
+        check_interval: Some(SECOND),
+        gossip: Some(SECOND / 2),
+        ..Common::defaults(false)
+    };
+    let node = Node {
+        service: Some(2),
+        ..Node::plain(0)
+    };
+    let mut world = nodes(2, 1, &node, &common);
+    (0..2).for_each(|machine| world.start(machine));
+    world.run_to(world.now + SECOND * 5);
+    let command = OperatorCommand {
+        machine: 0,
+        target: OverrideTarget::Vip { vip: vip_name(0) },
+        value: OverrideValue::Holder(Some(member(1))),
+        lasting: None,
+    };
+    let reach = |reaches| Fault::Reach {
+        machine: 1,
+        backend: 0,
+        reaches,
+    };
+    let backend = |works| Fault::Backend { backend: 0, works };
+    world.inject_for(&Fault::Command(command), SECOND * 5);
+    let begin = world.now;
+    world.inject_for(&backend(false), SECOND * 10);
+    world.inject_for(&backend(true), SECOND * 10);
+    assert_eq!(world.invariants.transitions_since(begin), 0);
+    world.inject_for(&reach(false), SECOND * 5);
+    assert_eq!(holders(&world), [0]);
+    world.inject_for(&reach(true), SECOND * 5);
+    assert_eq!(holders(&world), [1]);
+}
+
+#[test]
 fn a_move_that_replaces_another_goes_through_no_third_node() {
     for seed in 0..10 {
         let common = Common {

@@ -593,6 +593,7 @@ impl Core {
         self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
         for vip in &mut self.vips {
             vip.candidate.moved_to = overrides.pin(vip.name(), now);
+            vip.candidate.move_stamp = overrides.move_stamp(vip.name());
         }
     }
 

@@ -253,6 +253,14 @@ impl Overrides {
         }
     }
 
+    /// The stamp of a VIP's latest move, also of one that has ended. It tells a repeated move from
+    /// the earlier one.
+    pub(crate) fn move_stamp(&self, vip: &str) -> Option<Stamp> {
+        let target = OverrideTarget::Vip { vip: vip.into() };
+        let entry = self.entries.get(&(target, OverrideKind::Holder))?;
+        Some(entry.stamp)
+    }
+
     /// All overrides, including expired ones.
     pub fn iter(&self) -> impl Iterator<Item = (&OverrideTarget, &Override)> {
         self.entries

@@ -1,7 +1,6 @@
 //! This node as a candidate for one VIP: whether it is eligible, its priority, and whether it would
 //! replace a living holder.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -16,8 +15,8 @@ use crate::event::Output;
 use crate::guard::count_recent;
 use crate::members::MemberState;
 use crate::model::{
-    ADDRESS_OWNER, AdminState, Cause, Holder, LinkState, Mac, MemberId, Placement, Reason, Time,
-    Tracked, VipId, VipSettings, VipState, Weight, hash,
+    ADDRESS_OWNER, AdminState, Cause, Holder, LinkState, Mac, MemberId, Placement, Reason, Stamp,
+    Time, Tracked, VipId, VipSettings, VipState, Weight, hash,
 };
 use crate::node::Context;
 use crate::services::Services;
@@ -57,7 +56,7 @@ pub(crate) struct Candidate {
     current_disadvantage: Option<Reason>,
     /// Whether this node has been worse than another for long enough to yield.
     comparison: Comparison,
-    /// An operator's move doesn't count now, because the program fails on its destination.
+    /// An operator's move doesn't count now, because its destination has a fault.
     is_move_suspended: bool,
     /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
@@ -76,6 +75,8 @@ pub(crate) struct Candidate {
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(crate) moved_to: Option<MemberId>,
+    /// The stamp of the operator's latest move.
+    pub(crate) move_stamp: Option<Stamp>,
     /// Since when this node has been eligible and in contact with the holder. `preempt_delay`
     /// counts from this time.
     pub(crate) since: Time,
@@ -138,6 +139,7 @@ impl Candidate {
             path: PathPolicy::default(),
             group: Group::default(),
             moved_to: None,
+            move_stamp: None,
             since: Time::ZERO,
             hold_down: None,
             removals: Vec::new(),
@@ -247,7 +249,7 @@ impl Candidate {
         self.update_eligibility(context);
         self.is_move_suspended = self
             .moved_to
-            .is_some_and(|destination| self.has_more_failed_checks(destination, context));
+            .is_some_and(|destination| self.is_move_suspended(destination, context));
         self.no_preempt_reason = match state {
             VipState::Active if self.priority() == ADDRESS_OWNER => None,
             VipState::Active => self.no_preempt_reason_in_conflict(context),
@@ -281,18 +283,33 @@ impl Candidate {
         failed.take(MAX_FAILED_CHECKS).count() as u8
     }
 
-    /// Whether more checks of the VIP's program fail on `node` than on another eligible node.
-    fn has_more_failed_checks(&self, node: MemberId, context: &Context<'_>) -> bool {
-        let mut counts = BTreeMap::new();
-        for (id, member, vip) in context.members.advertising(self.settings.id) {
-            if vip.state != VipState::Initialize && member.is_responsive(context.now) {
-                counts.insert(id, vip.failed_checks);
-            }
+    /// Whether an operator's move doesn't count now, because its destination has a fault that would
+    /// end any other hold. The destination decides that, and then no longer advertises the pin.
+    fn is_move_suspended(&self, destination: MemberId, context: &Context<'_>) -> bool {
+        if destination == context.me {
+            return self.path.has_failed_during(self.move_stamp)
+                || self.reach.has_lost_backends_alone()
+                || self.has_more_failed_checks(context);
         }
-        if self.ineligibility.is_none() {
-            counts.insert(context.me, self.count_failed_checks(context));
-        }
-        counts.get(&node) > counts.values().min()
+        // Without a fault, a missing pin only means that the move hasn't reached the destination yet.
+        let advertised = context.members.advertised(destination, self.settings.id);
+        advertised.is_some_and(|vip| {
+            let has_fault = vip.path_failure.is_some()
+                || vip.backends_reached_ago.is_none()
+                || vip.failed_checks > 0;
+            has_fault && !vip.pinned
+        })
+    }
+
+    /// Whether more checks of the VIP's program fail on this node than on another eligible one.
+    fn has_more_failed_checks(&self, context: &Context<'_>) -> bool {
+        let failed_here = self.count_failed_checks(context);
+        let mut others = context.members.advertising(self.settings.id);
+        others.any(|(_, member, vip)| {
+            vip.state != VipState::Initialize
+                && member.is_responsive(context.now)
+                && vip.failed_checks < failed_here
+        })
     }
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
@@ -547,9 +564,13 @@ impl Candidate {
             .advertised(to, self.settings.id)
             .map_or(0, |vip| vip.effective_priority);
         match cause {
-            Cause::PathFailed => self
-                .path
-                .record_hand_over(self.current_disadvantage.is_some(), context.now),
+            Cause::PathFailed => {
+                let is_worse = self.current_disadvantage.is_some();
+                self.path
+                    .record_hand_over(is_worse, self.move_stamp, context.now);
+                // The successor would wait for a node that still advertises the pin.
+                self.is_move_suspended |= self.moved_to == Some(context.me);
+            }
             Cause::Priority if self.is_failback(theirs) => {
                 self.damping.record_hand_over(to, context.now);
             }

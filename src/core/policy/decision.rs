@@ -30,7 +30,8 @@ pub(crate) enum Decision {
 /// * This node isn't eligible: to the best candidate.
 /// * The VIP is pinned to another node: to that node.
 /// * This node serves clients worse than another, or fails the path checks: to a fit candidate.
-/// * A node of higher priority, or the `rebalance_target`, asks for the VIP: to that node.
+/// * A node of higher priority, or the `rebalance_target`, asks for the VIP, which isn't pinned
+///   to this node: to that node.
 pub(crate) fn decide(
     own: &Candidate,
     term: u32,
@@ -75,7 +76,7 @@ pub(crate) fn decide(
                 .or((!vip.pinned).then_some(Reason::Pending)),
         );
     }
-    if own.follows_leader() || own.pinned_to() == Some(context.me) {
+    if own.follows_leader() {
         return Decision::Keep(None);
     }
     // Hand over if this node serves clients worse than another, or fails the path checks. An
@@ -87,6 +88,9 @@ pub(crate) fn decide(
             choice.best(|other| choice.not_ready_reason(other).is_none() && choice.may_serve(other))
     {
         return Decision::HandOver(Some(id), Cause::PathFailed);
+    }
+    if own.pinned_to() == Some(context.me) {
+        return Decision::Keep(None);
     }
     let Some(first) = choice.best(|other| choice.asks_for_vip(other)) else {
         return Decision::Keep(None);

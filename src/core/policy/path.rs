@@ -18,7 +18,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::guard::count_recent;
-use crate::model::{Abilities, Holder, PathFailure, Time, Verdict, VipId, VipSettings};
+use crate::model::{Abilities, Holder, PathFailure, Stamp, Time, Verdict, VipId, VipSettings};
 use crate::node::Context;
 
 /// How long the path checks have to fail before the holder hands the VIP over. Meanwhile the nodes
@@ -49,6 +49,8 @@ pub(crate) struct PathPolicy {
     pub(crate) view: Option<(Holder, Verdict)>,
     /// Set when this node has handed the VIP over because it failed the path checks.
     pub(crate) failure: Option<PathFailure>,
+    /// The stamp of the operator's latest move at that hand-over. A later move tries this node again.
+    failed_move: Option<Stamp>,
     /// Since when the other nodes' path checks of this node's hold all fail.
     #[serde(skip)]
     pub(crate) fails_since: Option<Time>,
@@ -183,7 +185,19 @@ impl PathPolicy {
         is_cause && other.closed_ports == context.node.paths.abilities.closed_ports
     }
 
-    pub(super) fn record_hand_over(&mut self, is_worse: bool, now: Time) {
+    /// Whether this node has handed the VIP over since the move with this stamp, and still has that
+    /// failure.
+    pub(super) fn has_failed_during(&self, move_stamp: Option<Stamp>) -> bool {
+        self.failure.is_some() && self.failed_move == move_stamp
+    }
+
+    pub(super) fn record_hand_over(
+        &mut self,
+        is_worse: bool,
+        move_stamp: Option<Stamp>,
+        now: Time,
+    ) {
+        self.failed_move = move_stamp;
         count_recent(&mut self.hand_overs, HAND_OVER_PERIOD, now);
         self.failure = Some(PathFailure::Unresolved);
         self.was_worse = is_worse;
