@@ -242,6 +242,21 @@ fn a_vip_returns_when_the_closed_ports_are_open_again() {
 }
 
 #[test]
+fn a_node_is_tried_again_when_a_port_opens_that_was_closed_on_all_nodes() {
+    let mut world = cluster_with(3, 1, &checked(false));
+    let faults = Faults {
+        as_holder: &[0, 1, 2],
+        ports: &[0, 1, 2],
+        ..Faults::default()
+    };
+    assert_eq!(run(&mut world, faults, 30).0, [0]);
+    // The next holder's port has long been closed, so it can't tell that this is the cause.
+    world.inject(&Fault::PowerOff(0));
+    assert_eq!(run(&mut world, faults, 30).0, [1, 2]);
+    assert_eq!(run(&mut world, Faults::default(), 70).0, [2, 1]);
+}
+
+#[test]
 fn each_move_tries_a_node_that_fails_the_checks_once() {
     let move_to_backup = Fault::Command(OperatorCommand {
         machine: 0,

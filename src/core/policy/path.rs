@@ -84,6 +84,9 @@ impl PathPolicy {
             node,
         } = *context;
         let has_closed_port = node.paths.abilities.has_closed_port();
+        // Without a result there is no list, which doesn't mean that the ports are open.
+        let is_measured = node.paths.abilities.closed_ports.is_some();
+        let have_ports_opened = self.closed_since.is_some() && is_measured && !has_closed_port;
         self.closed_since = has_closed_port.then(|| self.closed_since.unwrap_or(now));
         let verdict = term.map_or(Verdict::Unknown, |term| {
             // If a check has succeeded and no member reports a failure, skip the search through all
@@ -115,7 +118,8 @@ impl PathPolicy {
             .paths
             .listener_opened_at
             .is_some_and(|at| now.since(at) < UNRELATED_TIME);
-        if std::mem::replace(&mut self.was_worse, is_worse) && !is_worse || has_restarted {
+        let has_caught_up = std::mem::replace(&mut self.was_worse, is_worse) && !is_worse;
+        if has_caught_up || has_restarted || have_ports_opened {
             self.failure = None;
         }
     }
