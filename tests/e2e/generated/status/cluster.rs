@@ -124,6 +124,7 @@ impl Cluster {
                 }
             }
             Fault::ProgramHangs => self.set_servers(name, State::Hangs),
+            Fault::ProgramFails => self.set_servers(name, State::Fails),
             Fault::ProgramIsFull if self.is_fault_in_service() => {
                 let address: SocketAddr = match self.plan.families {
                     Families::Ipv6 => (machine.ipv6(), CHECKED_PORT).into(),
@@ -276,7 +277,9 @@ impl Cluster {
         match fault {
             Fault::ProgramStops => self.start_servers(name, self.faulty_ports())?,
             Fault::ProgramIsFull if self.is_fault_in_service() => {}
-            Fault::ProgramHangs | Fault::ProgramIsFull => self.set_servers(name, State::Serves),
+            Fault::ProgramHangs | Fault::ProgramFails | Fault::ProgramIsFull => {
+                self.set_servers(name, State::Serves);
+            }
             Fault::PortClosed | Fault::ClusterPortClosed => {
                 accept_packets(self.lab.machine(name)?)?;
             }

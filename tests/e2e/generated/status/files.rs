@@ -61,10 +61,15 @@ fn cluster(plan: &Plan) -> Vec<String> {
 }
 
 fn vip(plan: &Plan) -> Vec<String> {
+    let preferred = if plan.is_moved {
+        plan.nodes[1]
+    } else {
+        FIRST_HOLDER
+    };
     let mut lines = vec![
         format!("[[vip]]\nname = '{VIP_NAME}'\ninterface = 'eth1'"),
         format!("addresses = {}", array(plan.vip_addresses())),
-        format!("priority = {{ {FIRST_HOLDER} = 101 }}"),
+        format!("priority = {{ {preferred} = 101 }}"),
         format!("advertisement_interval = '{ADVERTISEMENT_INTERVAL}'"),
     ];
     if plan.is_active_all {

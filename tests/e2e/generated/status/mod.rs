@@ -15,6 +15,7 @@
 //! 7. A fault that all nodes share, and a full program, leave the VIP on its holder, unless a tracked
 //!    check fails. No connection hangs unless its own server does.
 //! 8. After the repair, `status` returns to 0 by itself.
+//! 9. A fault of one node costs no client, unless the other nodes can't replace that node.
 
 mod blame;
 mod cluster;
@@ -46,7 +47,7 @@ use crate::support::scene::{WAIT_TIMEOUT, holder};
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
-    fixed_seeds: &[18, 71, 138, 251, 281, 413],
+    fixed_seeds: &[71, 138, 251, 273, 281, 367, 413],
     body: the_reports_agree_with_the_wire,
 };
 
@@ -148,6 +149,10 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
 fn await_start(cluster: &Cluster, wire: &Wire) -> Result<Baseline, Box<dyn Error>> {
     await_healthy(cluster, wire)?;
     let nodes = cluster.lab.nodes();
+    if cluster.plan.is_moved {
+        let words = ["move", files::VIP_NAME, FIRST_HOLDER, "--for", "1h"];
+        nodes[0].command().args(words).succeed()?;
+    }
     let reports_holder = |node: &Node| holder(node).as_deref() == Some(FIRST_HOLDER);
     cluster
         .lab
@@ -188,7 +193,7 @@ fn await_healthy(cluster: &Cluster, wire: &Wire) -> Outcome {
     }
 }
 
-/// Takes an observation, and checks the properties 1 to 4 and 7.
+/// Takes an observation, and checks the properties 1 to 4, 7 and 9.
 fn observe(
     cluster: &Cluster,
     wire: &Wire,
@@ -208,6 +213,7 @@ fn observe(
     let moves = cluster.count_takeovers() - baseline.takeovers;
     properties::check_holder(plan, &seen, moves, &mut found);
     properties::check_connections(plan, &seen, &mut found);
+    properties::check_failover(plan, &seen, &mut found);
     println!("this observation has: {:?}", found.keys());
     Ok((seen, found))
 }

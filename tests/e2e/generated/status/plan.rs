@@ -13,7 +13,7 @@ use crate::support::scene::VIP;
 pub(super) const CHECKED_PORT: u16 = 8080;
 pub(super) const OTHER_PORT: u16 = 8443;
 
-/// The node with the highest priority. It also has the primary.
+/// The node that holds the VIP when the fault begins. It also has the primary.
 pub(super) const FIRST_HOLDER: &str = "ha1";
 const NODES: [&str; 5] = [FIRST_HOLDER, "ha2", "ha3", "ha4", "ha5"];
 const BACKENDS: [&str; 3] = ["web1", "web2", "web3"];
@@ -43,6 +43,8 @@ pub(super) enum Fault {
     ProgramStops,
     /// A backend or a local program accepts connections, and never replies.
     ProgramHangs,
+    /// A backend or a local program replies with HTTP status 503, like a proxy without backends.
+    ProgramFails,
     /// A backend, a local program or the proxy serves only the connections that it has.
     ProgramIsFull,
     /// A firewall drops new connections.
@@ -98,6 +100,8 @@ pub(super) struct Plan {
     pub(super) drains_next: bool,
     /// That step concerns the holder, and not a standby.
     pub(super) is_holder_next: bool,
+    /// The first holder has the VIP by `chinthe move`, and not by its priority.
+    pub(super) is_moved: bool,
 }
 
 impl Setup {
@@ -158,7 +162,7 @@ impl Fault {
     ];
 
     pub(super) fn is_at_port(self) -> bool {
-        Self::AT_PORT.contains(&self)
+        !Self::OF_MACHINE.contains(&self)
     }
 
     /// Whether a node with this fault has no status any more.
@@ -223,7 +227,7 @@ impl Plan {
         } else {
             setup.ports()
         };
-        Self {
+        let mut plan = Self {
             setup,
             nodes,
             families,
@@ -244,7 +248,13 @@ impl Plan {
             lasts_long: random.per_mille(100),
             drains_next: random.coin(),
             is_holder_next: random.per_mille(750),
+            is_moved: random.per_mille(300),
+        };
+        // Both faults have the same places and ports.
+        if plan.has(&[Fault::ProgramHangs]) && random.per_mille(400) {
+            plan.fault = Some((Fault::ProgramFails, place));
         }
+        plan
     }
 
     pub(super) fn vip_addresses(&self) -> Vec<IpAddr> {
@@ -296,7 +306,7 @@ impl Plan {
 
     /// Whether the fault fails the health check of a backend, or the check of a local program.
     pub(super) fn fails_check(&self) -> bool {
-        if self.has(&[Fault::ProgramHangs]) {
+        if self.has(&[Fault::ProgramHangs, Fault::ProgramFails]) {
             self.has_http_check
         } else if self.setup.is_service() {
             self.is_on_backends()
@@ -312,6 +322,7 @@ impl Plan {
         let hangs_unseen = self.has(&[Fault::ProgramHangs]) && self.setup != Setup::Proxy;
         // The file doesn't name the port of a primary's clients.
         let closes_unknown_port = self.has(&[Fault::PortClosed]) && self.setup == Setup::Primary;
-        (hangs_unseen || closes_unknown_port) && !self.fails_check()
+        let has_errors = self.has(&[Fault::ProgramFails]);
+        (hangs_unseen || closes_unknown_port || has_errors) && !self.fails_check()
     }
 }

@@ -1,10 +1,10 @@
-//! The properties 1, 2, 3 and 7, which compare the two sides of an observation.
+//! The properties 1, 2, 3, 7 and 9, which compare the two sides of an observation.
 
 use chinthe_lab::ExchangeFailure;
 
 use super::files::{PROGRAM_NAME, VIP_NAME};
 use super::observation::{Observation, Problem};
-use super::plan::{FIRST_HOLDER, Fault, Place, Plan};
+use super::plan::{FIRST_HOLDER, Fault, Place, Plan, Setup};
 use super::violation::{Violation, Violations};
 use super::wire::is_served;
 
@@ -174,4 +174,24 @@ pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Vio
             );
         }
     }
+}
+
+/// Property 9.
+pub(super) fn check_failover(plan: &Plan, seen: &Observation, found: &mut Violations) {
+    if has_spare_for_fault(plan) && !seen.clients.values().all(is_served) {
+        found.insert(Violation::NoFailover, format!("{:?}", seen.clients));
+    }
+}
+
+/// Whether the fault is on one node, and the other nodes have to serve in its place.
+fn has_spare_for_fault(plan: &Plan) -> bool {
+    let Some((fault, Place::Holder | Place::Standby)) = plan.fault else {
+        return false;
+    };
+    let loses_primary = plan.setup == Setup::Primary && plan.is_faulty(FIRST_HOLDER);
+    let loses_vote = fault.ends_daemon() || fault == Fault::ClusterPortClosed;
+    let loses_majority = loses_vote && plan.has_majority && plan.nodes.len() == 2;
+    // A full node is not broken, and keeps its VIP.
+    let is_full = fault == Fault::ProgramIsFull;
+    !(loses_primary || loses_majority || is_full || plan.may_go_unreported())
 }

@@ -1,4 +1,4 @@
-//! One port of a backend or of a local program, which can hang or be full.
+//! One port of a backend or of a local program, which can hang, fail or be full.
 //!
 //! The server replies with its machine's name: to an HTTP request, and to each [`PING`] of a
 //! connection that stays open.
@@ -23,6 +23,8 @@ const BACKLOG: i32 = 1024;
 pub(super) enum State {
     Serves,
     Hangs,
+    /// Each HTTP request gets the status 503.
+    Fails,
     /// The server accepts nothing, and its queue is full. Its open connections continue.
     Full,
 }
@@ -107,7 +109,12 @@ async fn reply(
             continue;
         }
         let is_replica = request.starts_with(b"GET /primary") && name != FIRST_HOLDER;
-        let status = if is_replica { "503 Replica" } else { "200 OK" };
+        let is_unavailable = is_replica || *state.borrow() == State::Fails;
+        let status = if is_unavailable {
+            "503 Service Unavailable"
+        } else {
+            "200 OK"
+        };
         let response = format!("HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{name}\n");
         return stream.write_all(response.as_bytes()).await;
     }

@@ -1,4 +1,4 @@
-//! The ways in which the eight properties can be violated.
+//! The ways in which the nine properties can be violated.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +27,7 @@ pub(super) enum Violation {
     OpenConnectionHangs,
     NewConnectionHangs,
     NoRecovery,
+    NoFailover,
 }
 
 impl Violation {
@@ -48,6 +49,7 @@ impl Violation {
             | Self::OpenConnectionHangs
             | Self::NewConnectionHangs => 7,
             Self::NoRecovery => 8,
+            Self::NoFailover => 9,
         }
     }
 }
