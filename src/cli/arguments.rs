@@ -167,8 +167,8 @@ Examples:
     #[command(
         override_usage = "chinthe move [OPTIONS] <VIP> <NODE>\n       chinthe move [OPTIONS] <VIP> --home",
         after_help = "\
-The node holds the VIP whenever it can, for 10 minutes unless `--for` is given. The move is suspended while only that node \
-fails a tracked check of a local program or has lost a tracked service, and after it has failed the path checks. The other VIPs of its group move with it. \
+The node holds the VIP whenever it can, for 10 minutes unless `--for` is given. The move is suspended while that node \
+has a fault that another node doesn't have, such as a failed tracked check, a closed port or lost backends. The other VIPs of its group move with it. \
 The command returns when the VIP has moved. Open connections continue on the old holder until they end, for `drain_timeout` at most.
 
 Exit status: 0 done, 1 refused, or the VIP has not moved; then it moves as soon as it can.

@@ -260,7 +260,8 @@ fn delay_of_move(status: &Status, vip: &Vip, node: &str) -> Option<Delay> {
         ProblemKind::PathAvoided,
     ];
     let fault = status.problems.iter().find(|problem| {
-        kinds.contains(&problem.kind) && problem.nodes.iter().any(|name| name == node)
+        let is_own = kinds.contains(&problem.kind) && problem.nodes.iter().any(|name| name == node);
+        is_own || problem.unreachable.as_deref() == Some(node)
     });
     let (is_blocked, cause) = match (candidate(vip, node), fault) {
         (None, _) => (

@@ -192,11 +192,17 @@ fn check_best_holder(
     };
     let has_backends = |index: usize| reached_backends(world, index) > 0;
     let lacks_backends = |index: usize| {
-        world.machines[index].node.service.is_some()
-            && !has_backends(index)
-            && candidates.iter().any(|(other, _)| has_backends(*other))
+        !has_backends(index) && candidates.iter().any(|(other, _)| has_backends(*other))
     };
-    let is_faulty = |index: usize| lacks_backends(index) || has_path_failure(world, vip, index);
+    let fails_more_checks = |index: usize| {
+        let mut counts = candidates
+            .iter()
+            .map(|(other, _)| failed_checks(world, *other));
+        counts.any(|count| count < failed_checks(world, index))
+    };
+    let is_faulty = |index: usize| {
+        lacks_backends(index) || fails_more_checks(index) || has_path_failure(world, vip, index)
+    };
     if let Some((pinned, _)) = candidates
         .iter()
         .find(|(index, _)| is_pinned(world, vip, *index) && !is_faulty(*index))
@@ -227,6 +233,15 @@ fn check_best_holder(
         )),
         Some(_) | None => Ok(()),
     }
+}
+
+/// How many tracked checks have the result that lowers a machine's priority.
+fn failed_checks(world: &World, index: usize) -> usize {
+    let machine = &world.machines[index];
+    let results = machine.node.checks.iter().zip(&machine.checks);
+    results
+        .filter(|((_, reverse), succeeds)| reverse == *succeeds)
+        .count()
 }
 
 /// If VIPs are spread, the shares of equal nodes differ by at most one.

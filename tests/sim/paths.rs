@@ -35,6 +35,23 @@ fn checked(majority: bool) -> Common {
     }
 }
 
+/// Gossip takes an operator's command to the other nodes.
+fn with_gossip(majority: bool) -> Common {
+    Common {
+        gossip: Some(STEP),
+        ..checked(majority)
+    }
+}
+
+fn move_to(machine: usize) -> Fault {
+    Fault::Command(OperatorCommand {
+        machine: 0,
+        target: OverrideTarget::Vip { vip: vip_name(0) },
+        value: OverrideValue::Holder(Some(member(machine))),
+        lasting: None,
+    })
+}
+
 /// Runs the checks for some seconds. Returns the machines that have held the VIP, in their order,
 /// and the highest number of nodes that have checked it at once.
 fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usize) {
@@ -257,30 +274,60 @@ fn a_node_is_tried_again_when_a_port_opens_that_was_closed_on_all_nodes() {
 }
 
 #[test]
-fn each_move_tries_a_node_that_fails_the_checks_once() {
-    let move_to_backup = Fault::Command(OperatorCommand {
-        machine: 0,
-        target: OverrideTarget::Vip { vip: vip_name(0) },
-        value: OverrideValue::Holder(Some(member(1))),
-        lasting: None,
+fn a_move_waits_while_a_port_is_closed_on_its_destination_also_after_a_restart() {
+    let mut world = cluster_with(3, 1, &with_gossip(false));
+    let faults = Faults {
+        as_holder: &[1],
+        ports: &[1],
+        ..Faults::default()
+    };
+    run(&mut world, faults, 30);
+    world.inject(&move_to(1));
+    assert_eq!(run(&mut world, faults, 20).0, [0]);
+    world.inject_for(&Fault::Terminate(1), Duration::from_secs(5));
+    world.inject(&Fault::Start(1));
+    assert_eq!(run(&mut world, faults, 20).0, [0]);
+    assert_eq!(run(&mut world, Faults::default(), 70).0, [0, 1]);
+}
+
+#[test]
+fn a_move_is_suspended_while_any_tracked_check_fails_only_on_its_destination() {
+    let nodes = [101, 100].map(|priority| Node {
+        checks: vec![(2, false)],
+        ..Node::plain(priority)
     });
+    let common = Common {
+        check_interval: Some(STEP),
+        ..with_gossip(false)
+    };
+    let mut world = cluster_of(&nodes, 1, &common);
+    world.inject_for(&move_to(1), Duration::from_secs(5));
+    for (machine, succeeds, holder) in [(1, false, 0), (0, false, 1), (1, true, 1)] {
+        world.inject(&Fault::Check {
+            machine,
+            check: 0,
+            succeeds,
+        });
+        let (holders, _) = run(&mut world, Faults::default(), 5);
+        assert_eq!(holders.last(), Some(&holder), "{machine}, {succeeds}");
+    }
+}
+
+#[test]
+fn each_move_tries_a_node_that_fails_the_checks_once() {
     let faults = Faults {
         as_holder: &[1],
         ..Faults::default()
     };
     for majority in [false, true] {
-        let common = Common {
-            gossip: Some(STEP),
-            ..checked(majority)
-        };
-        let mut world = cluster_with(3, 1, &common);
+        let mut world = cluster_with(3, 1, &with_gossip(majority));
         for number in 1..=2 {
-            world.inject(&move_to_backup);
+            world.inject(&move_to(1));
             assert_eq!(run(&mut world, faults, 20).0, [0, 1, 0], "move {number}");
         }
         world.inject(&Fault::Upgrade(1));
         assert_eq!(run(&mut world, faults, 20).0, [0]);
-        world.inject(&move_to_backup);
+        world.inject(&move_to(1));
         assert_eq!(run(&mut world, Faults::default(), 20).0, [0, 1]);
     }
 }

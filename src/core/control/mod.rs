@@ -782,6 +782,13 @@ impl Core {
         Some((reason, Duration::from_secs(seconds.into())))
     }
 
+    /// The node to which an operator has moved a VIP or its group, while a fault of that node
+    /// suspends the move.
+    pub fn suspended_move(&self, vip: VipId) -> Option<MemberId> {
+        let leader = self.vip(vip)?.settings().leader.unwrap_or(vip);
+        self.vip(leader)?.candidate.suspended_move()
+    }
+
     /// Whether the path checks of other nodes suggest a fault on this one.
     pub fn is_unreachable(&self) -> bool {
         self.vips.iter().any(|vip| {

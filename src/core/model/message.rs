@@ -270,7 +270,8 @@ pub struct VipAdvertisement {
     /// The node gets a share of the new connections. Only with `active = "all"`.
     pub serves: bool,
     /// How many of the checks that the VIP tracks don't pass on the node: 0 to 127. Only those of
-    /// its local program count, unless the VIP has `active = "all"` and `local_ports`.
+    /// its local program count, unless an operator has moved the VIP, or it has `active = "all"` and
+    /// `local_ports`.
     pub failed_checks: u8,
     /// The result of the node's path checks of `reported_holder`.
     pub path: Verdict,

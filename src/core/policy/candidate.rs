@@ -274,11 +274,18 @@ impl Candidate {
     /// a result counts, so that a starting node gets no clients before its program runs.
     pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
-        let counts = |check| vip.spreads_local_ports() || vip.program_checks.contains(check);
         let failed = vip.track.iter().filter(|(tracked, weight)| {
-            let passes =
-                || context.node.services.result(*tracked).verdict.is_up() == Some(!weight.reverse);
-            matches!(tracked, Tracked::Check(check) if counts(check)) && !passes()
+            let Tracked::Check(check) = tracked else {
+                return false;
+            };
+            let result = context.node.services.result(*tracked);
+            // A move outranks the weights, so each check has to count here instead. A file whose
+            // number raises the priority is no fault.
+            let raises_priority = matches!(weight.apply(result), Contribution::Points(1..));
+            let counts = vip.spreads_local_ports()
+                || vip.program_checks.contains(check)
+                || self.moved_to.is_some() && !raises_priority;
+            counts && result.verdict.is_up() != Some(!weight.reverse)
         });
         failed.take(MAX_FAILED_CHECKS).count() as u8
     }
@@ -288,6 +295,7 @@ impl Candidate {
     fn is_move_suspended(&self, destination: MemberId, context: &Context<'_>) -> bool {
         if destination == context.me {
             return self.path.has_failed_during(self.move_stamp)
+                || self.lasting_disadvantage().is_some()
                 || self.reach.has_lost_backends_alone()
                 || self.has_more_failed_checks(context);
         }
@@ -295,13 +303,14 @@ impl Candidate {
         let advertised = context.members.advertised(destination, self.settings.id);
         advertised.is_some_and(|vip| {
             let has_fault = vip.path_failure.is_some()
+                || vip.is_worse
                 || vip.backends_reached_ago.is_none()
                 || vip.failed_checks > 0;
             has_fault && !vip.pinned
         })
     }
 
-    /// Whether more checks of the VIP's program fail on this node than on another eligible one.
+    /// Whether more tracked checks fail on this node than on another eligible one.
     fn has_more_failed_checks(&self, context: &Context<'_>) -> bool {
         let failed_here = self.count_failed_checks(context);
         let mut others = context.members.advertising(self.settings.id);
@@ -314,9 +323,10 @@ impl Candidate {
 
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
         let is_all_active = self.settings.is_all_active;
+        let is_holder = state == VipState::Active;
         let counts = ComparedAbilities {
-            ports: is_all_active || state != VipState::Active,
-            backends: is_all_active,
+            ports: is_all_active || !is_holder,
+            backends: is_all_active || !is_holder && self.moved_to == Some(context.me),
         };
         self.current_disadvantage = match state {
             VipState::Initialize => None,
@@ -631,6 +641,11 @@ impl Candidate {
         } else {
             self.moved_to.filter(|_| !self.is_move_suspended)
         }
+    }
+
+    /// The destination of an operator's move that doesn't count now.
+    pub(crate) fn suspended_move(&self) -> Option<MemberId> {
+        self.moved_to.filter(|_| self.is_move_suspended)
     }
 
     /// Whether only an input or the [deadline](Self::deadline) can change this candidate, so that

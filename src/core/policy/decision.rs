@@ -61,10 +61,11 @@ pub(crate) fn decide(
     // If the VIP is pinned to a candidate, only that one can get it. Even while it isn't ready, the
     // VIP must not go to a third node.
     if let Some(pinned @ (.., vip)) = choice.best(|(id, ..)| own.pinned_to() == Some(*id)) {
-        let cause = if own.follows_leader() {
-            Cause::Group
+        // A disadvantage that lasts suspends a move.
+        let (cause, disadvantage) = if own.follows_leader() {
+            (Cause::Group, None)
         } else {
-            Cause::Moved
+            (Cause::Moved, choice.possible_disadvantage(&pinned))
         };
         // Wait until the destination advertises the pin. A node that doesn't know of it would hand
         // the VIP back at once.
@@ -73,6 +74,7 @@ pub(crate) fn decide(
             cause,
             choice
                 .not_ready_reason(&pinned)
+                .or(disadvantage)
                 .or((!vip.pinned).then_some(Reason::Pending)),
         );
     }
@@ -178,6 +180,23 @@ impl<'a> Choice<'a> {
         let votes = voting.map(|(id, voter)| (id, voter.voters()));
         let own_vote = node.can_vote.then_some((me, own_list));
         !member.voters().would_elect(id, votes.chain(own_vote))
+    }
+
+    /// Why a candidate serves clients worse than this node at this moment, or may do so.
+    fn possible_disadvantage(&self, other @ (_, member, _): &Advertising<'_>) -> Option<Reason> {
+        let settings = &self.own.settings;
+        let own = self.own.measured(self.context);
+        let theirs = Measured::of(other);
+        let is_comparable = member.advertisement().config == self.context.node.settings.config
+            && own
+                .lacks(theirs, settings, ComparedAbilities::ALL)
+                .is_none();
+        let lacking = theirs.lacks(own, settings, ComparedAbilities::ALL);
+        let unchecked = theirs
+            .abilities
+            .awaits_check
+            .then_some(Reason::PortUnchecked);
+        lacking.filter(|_| is_comparable).or(unchecked)
     }
 
     /// Whether nothing suggests that a candidate serves the clients worse than this node.

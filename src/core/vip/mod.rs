@@ -766,6 +766,7 @@ impl VipInstance {
                 candidate.reach.neighbour.is_some(),
                 candidate.path.failure,
                 candidate.lasting_disadvantage(),
+                candidate.suspended_move(),
             ),
         )
     }

@@ -207,6 +207,9 @@ impl Explainer<'_> {
         } else if view.is_eligible() && view.priority() < expected.effective_priority {
             reason += "; it reaches fewer backends than another node, which lowers its priority";
         }
+        if self.core.suspended_move(vip.id) == Some(view.id) {
+            reason += "; the move to it is suspended because of a fault there";
+        }
         let contributions = tracks.into_iter().filter_map(|(track, _, contribution)| {
             let Contribution::Points(points @ (..=-1 | 1..)) = contribution else {
                 return None;
@@ -385,7 +388,7 @@ fn reason_text(
             )
         }
         Reason::PortClosed => {
-            "the port of a service is closed on it, and open on another node; check its firewall"
+            "a port is closed on it, and open on another node; check its firewall and its program"
                 .into()
         }
         Reason::PortUnchecked => "another node is checking its ports".into(),

@@ -284,7 +284,7 @@ fn an_old_holder_with_open_connections_checks_the_new_one(sandbox: Sandbox) -> O
         .machine("client")?
         .namespace()
         .within(|| TcpStream::connect((VIP, 80)))?;
-    ha1.command().args(["move", "vi_1", "ha2"]).succeed()?;
+    ha1.command().args(["drain", "--node", "ha1"]).succeed()?;
     drop_packets(
         lab.machine("ha2")?,
         "input",
