@@ -274,6 +274,20 @@ fn a_node_is_tried_again_when_a_port_opens_that_was_closed_on_all_nodes() {
 }
 
 #[test]
+fn a_holder_with_a_closed_port_hands_over_to_the_first_node_that_is_repaired() {
+    let mut world = cluster_with(3, 1, &with_gossip(false));
+    let closed_on = |machines| Faults {
+        as_holder: machines,
+        ports: machines,
+        ..Faults::default()
+    };
+    run(&mut world, closed_on(&[0, 1, 2]), 30);
+    world.inject(&move_to(2));
+    assert_eq!(run(&mut world, closed_on(&[0, 1, 2]), 30).0, [0, 2, 0]);
+    assert_eq!(run(&mut world, closed_on(&[0, 2]), 70).0, [0, 1]);
+}
+
+#[test]
 fn a_move_waits_while_a_port_is_closed_on_its_destination_also_after_a_restart() {
     let mut world = cluster_with(3, 1, &with_gossip(false));
     let faults = Faults {

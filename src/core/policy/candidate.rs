@@ -325,7 +325,7 @@ impl Candidate {
         let is_all_active = self.settings.is_all_active;
         let is_holder = state == VipState::Active;
         let counts = ComparedAbilities {
-            ports: is_all_active || !is_holder,
+            ports: is_all_active || !is_holder || self.path.fails_since.is_some(),
             backends: is_all_active || !is_holder && self.moved_to == Some(context.me),
         };
         self.current_disadvantage = match state {

@@ -11,7 +11,7 @@
 //! | its gateway answers | ARP or ND on the VIP's interface | always |
 //! | it has a default route | a route lookup | with `active = "all"` |
 //! | its tracked checks pass | `[[check]]` | with `local_ports` and `active = "all"`, if a router spreads |
-//! | it accepts on each port | another node's path checks | not for a single holder, which is checked through the VIP instead |
+//! | it accepts on each port | another node's path checks | for a single holder only while its checks through the VIP fail |
 //! | it has a backend for each service | its health checks | with `active = "all"`, and for a node that is about to get the VIP after a fault or by a move |
 
 use std::collections::BTreeSet;

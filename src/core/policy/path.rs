@@ -8,7 +8,7 @@
 //! * The successor must not lack anything by `comparison`, nor have the ports closed that have just
 //!   closed on the holder.
 //! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until
-//!   a check of a holder succeeds.
+//!   a check of a holder succeeds, or until `comparison` finds a better node.
 //! * The old holder ranks last, until a fault that was seen on it has ended, or it holds the VIP.
 //!   It only preempts a holder whose priority has dropped or that has fewer usable services, and
 //!   only if it could hand the VIP over again.
