@@ -203,7 +203,8 @@ impl PathPolicy {
     ) {
         self.failed_move = move_stamp;
         count_recent(&mut self.hand_overs, HAND_OVER_PERIOD, now);
-        self.failure = Some(PathFailure::Unresolved);
+        // A node that is only worse than another has failed no path check.
+        self.failure = self.fails_since.map(|_| PathFailure::Unresolved);
         self.was_worse = is_worse;
     }
 }
