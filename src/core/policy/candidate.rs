@@ -324,9 +324,10 @@ impl Candidate {
     fn compare(&mut self, state: VipState, context: &Context<'_>) {
         let is_all_active = self.settings.is_all_active;
         let is_holder = state == VipState::Active;
+        let awaits_recovery = self.moved_to == Some(context.me) || self.path.failure.is_some();
         let counts = ComparedAbilities {
             ports: is_all_active || !is_holder || self.path.fails_since.is_some(),
-            backends: is_all_active || !is_holder && self.moved_to == Some(context.me),
+            backends: is_all_active || !is_holder && awaits_recovery,
         };
         self.current_disadvantage = match state {
             VipState::Initialize => None,
