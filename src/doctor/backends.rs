@@ -92,7 +92,8 @@ fn judge(service: &Service, outcomes: Vec<Result<(), String>>) -> Vec<Finding> {
                 backend.name,
                 outcome.err()?
             );
-            let hint = "start its program, or open its port for this node";
+            let hint =
+                "start its program, open its port for this node, or look at this node's routes";
             Some(if answering == 0 {
                 Finding::error(message, hint)
             } else {
