@@ -82,7 +82,9 @@ fn judge_finding(cluster: &Cluster, finding: &Finding) -> Option<Violation> {
     }
     // The path of a node's file contains the node's name.
     let about_others = message.replace(finding.node, "");
-    let is_wrong = names_only_intact_machines(cluster, &about_others)
+    let lacks_routes = plan.has(&[Fault::BackendsUnreachable]) && plan.is_faulty(finding.node);
+    let is_about_lost_backend = lacks_routes && message.starts_with("backend ");
+    let is_wrong = !is_about_lost_backend && names_only_intact_machines(cluster, &about_others)
         || names_intact_backend(cluster, message)
         || names_stranger(message)
         || names_stranger(&finding.hint);
@@ -110,6 +112,10 @@ fn names_only_intact_machines(cluster: &Cluster, text: &str) -> bool {
 
 fn names_intact_backend(cluster: &Cluster, text: &str) -> bool {
     let plan = &cluster.plan;
+    // A node without a route to the backends reports them as down.
+    if plan.has(&[Fault::BackendsUnreachable]) {
+        return false;
+    }
     let is_intact_backend =
         |name: &&str| plan.setup.backends().contains(name) && !plan.is_faulty(name);
     let names_intact_pool = text.contains(POOL_NAME) && !plan.is_on_backends();

@@ -137,6 +137,7 @@ impl Cluster {
             }
             Fault::ProgramIsFull => self.set_servers(name, State::Full),
             Fault::PortClosed => self.close_ports(name)?,
+            Fault::BackendsUnreachable => self.change_blackhole_routes(name, "add")?,
             Fault::ClusterPortClosed => drop_packets(machine, "input", "udp dport 7780")?,
             Fault::DaemonStops => self.lab.node(name)?.terminate()?,
             Fault::DaemonHangs => self.lab.node(name)?.stop_daemon()?,
@@ -194,6 +195,18 @@ impl Cluster {
             let condition =
                 format!("iif != lo {family} {port_field} {port} tcp flags syn / syn,ack");
             drop_packets(self.lab.machine(name)?, hook, &condition)?;
+        }
+        Ok(())
+    }
+
+    /// Adds or deletes a node's blackhole routes to the backends. `verb` is that of ip-route(8).
+    fn change_blackhole_routes(&self, name: &str, verb: &str) -> Outcome {
+        for backend in self.plan.setup.backends() {
+            let backend = self.lab.machine(backend)?;
+            for address in [backend.address().to_string(), backend.ipv6().to_string()] {
+                let mut ip = self.lab.machine(name)?.command("ip");
+                ip.args(["route", verb, "blackhole", &address]).succeed()?;
+            }
         }
         Ok(())
     }
@@ -283,6 +296,7 @@ impl Cluster {
             Fault::PortClosed | Fault::ClusterPortClosed => {
                 accept_packets(self.lab.machine(name)?)?;
             }
+            Fault::BackendsUnreachable => self.change_blackhole_routes(name, "delete")?,
             Fault::DaemonStops => self.lab.node(name)?.start()?,
             Fault::DaemonHangs => self.lab.node(name)?.cont()?,
             Fault::InvalidReload | Fault::InvalidClusterReload => self.lab.node(name)?.reload()?,

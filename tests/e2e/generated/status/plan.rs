@@ -49,6 +49,8 @@ pub(super) enum Fault {
     ProgramIsFull,
     /// A firewall drops new connections.
     PortClosed,
+    /// A node has no route to any backend.
+    BackendsUnreachable,
     /// A firewall drops the messages of the other nodes.
     ClusterPortClosed,
     DaemonStops,
@@ -254,6 +256,10 @@ impl Plan {
         if plan.has(&[Fault::ProgramHangs]) && random.per_mille(400) {
             plan.fault = Some((Fault::ProgramFails, place));
         }
+        let is_on_one_node = plan.is_at(&[Place::Holder, Place::Standby]);
+        if setup.is_service() && closes_port && is_on_one_node && random.per_mille(400) {
+            plan.fault = Some((Fault::BackendsUnreachable, place));
+        }
         plan
     }
 
@@ -309,7 +315,7 @@ impl Plan {
         if self.has(&[Fault::ProgramHangs, Fault::ProgramFails]) {
             self.has_http_check
         } else if self.setup.is_service() {
-            self.is_on_backends()
+            self.is_on_backends() || self.has(&[Fault::BackendsUnreachable])
         } else {
             self.has(&[Fault::ProgramStops, Fault::ProgramIsFull])
                 && self.faulty_ports.contains(&CHECKED_PORT)

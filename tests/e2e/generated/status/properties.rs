@@ -155,8 +155,10 @@ pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Vio
     }
     let has_silent_server =
         plan.has(&[Fault::ProgramHangs]) || plan.has(&[Fault::PoweredOff]) && plan.is_on_backends();
+    // Without a route the server is as silent as a dead one.
+    let lacks_route = plan.has(&[Fault::BackendsUnreachable]);
     for server in &seen.hanging {
-        if !(has_silent_server && plan.is_faulty(server)) {
+        if !(lacks_route || has_silent_server && plan.is_faulty(server)) {
             found.insert(
                 Violation::OpenConnectionHangs,
                 format!("its server is {server}"),
@@ -193,5 +195,8 @@ fn has_spare_for_fault(plan: &Plan) -> bool {
     let loses_majority = loses_vote && plan.has_majority && plan.nodes.len() == 2;
     // A full node is not broken, and keeps its VIP.
     let is_full = fault == Fault::ProgramIsFull;
-    !(loses_primary || loses_majority || is_full || plan.may_go_unreported())
+    // A single holder gives way for its backends only if the VIP tracks the service.
+    let is_untracked =
+        fault == Fault::BackendsUnreachable && plan.track_weight.is_none() && !plan.is_active_all;
+    !(loses_primary || loses_majority || is_full || is_untracked || plan.may_go_unreported())
 }
