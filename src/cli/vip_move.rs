@@ -259,10 +259,12 @@ fn delay_of_move(status: &Status, vip: &Vip, node: &str) -> Option<Delay> {
         ProblemKind::ServiceWithoutBackend,
         ProblemKind::PathAvoided,
     ];
-    let fault = status.problems.iter().find(|problem| {
-        let is_own = kinds.contains(&problem.kind) && problem.nodes.iter().any(|name| name == node);
-        is_own || problem.unreachable.as_deref() == Some(node)
+    let problems = || status.problems.iter();
+    let own_problem = problems().find(|problem| {
+        kinds.contains(&problem.kind) && problem.nodes.iter().any(|name| name == node)
     });
+    let failed_path = problems().find(|problem| problem.unreachable.as_deref() == Some(node));
+    let fault = own_problem.or(failed_path);
     let (is_blocked, cause) = match (candidate(vip, node), fault) {
         (None, _) => (
             true,
