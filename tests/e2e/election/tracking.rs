@@ -80,7 +80,8 @@ fn a_move_counts_only_while_the_program_runs_on_its_destination(sandbox: Sandbox
     let mut again = scene.node("ha1")?.command();
     let error = again.args(["move", "vi_1", "ha2"]).exit_with(&[1])?;
     assert!(error.contains("`it` fails on `ha2`"), "{error}");
-    let explanation = scene.node("ha1")?.command().arg("explain").succeed()?;
+    let mut explain = scene.node("ha1")?.command();
+    let explanation = explain.args(["explain", "vi_1"]).succeed()?;
     assert!(explanation.contains("is suspended"), "{explanation}");
     let _on_ha2 = start_program("ha2")?;
     Ok(expect(&scene, "ha2", [161, 160])?)
