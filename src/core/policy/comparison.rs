@@ -64,8 +64,7 @@ impl<'a> Measured<'a> {
         }
     }
 
-    /// Why this node is worse than `other`: the first thing that `other` does and this node can't.
-    /// `None` if there is nothing.
+    /// The first thing that `other` does and this node can't. `None` if there is nothing.
     pub(super) fn lacks(
         self,
         other: Self,
@@ -107,8 +106,19 @@ impl<'a> Measured<'a> {
             .find_map(|(reason, differs)| differs.then_some(reason))
     }
 
-    /// Why this node is worse than one of the other holders and candidates: that node does
-    /// something that this one can't, and lacks nothing that this one does.
+    /// Why this node is worse than `other`: that node does something that this one can't, and lacks
+    /// nothing that this one does.
+    pub(super) fn disadvantage_against(
+        self,
+        other: Self,
+        vip: &VipSettings,
+        counts: ComparedAbilities,
+    ) -> Option<Reason> {
+        self.lacks(other, vip, counts)
+            .filter(|_| other.lacks(self, vip, ComparedAbilities::ALL).is_none())
+    }
+
+    /// Why this node is worse than one of the other holders and candidates.
     pub(super) fn disadvantage(
         self,
         vip: &VipSettings,
@@ -129,8 +139,7 @@ impl<'a> Measured<'a> {
             let other = Measured::of(&advertising);
             let backends = counts.backends && !context.node.has_other_drains_than(member);
             let counts = ComparedAbilities { backends, ..counts };
-            self.lacks(other, vip, counts)
-                .filter(|_| other.lacks(self, vip, ComparedAbilities::ALL).is_none())
+            self.disadvantage_against(other, vip, counts)
         })
     }
 }

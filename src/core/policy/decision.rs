@@ -187,16 +187,13 @@ impl<'a> Choice<'a> {
         let settings = &self.own.settings;
         let own = self.own.measured(self.context);
         let theirs = Measured::of(other);
-        let is_comparable = member.advertisement().config == self.context.node.settings.config
-            && own
-                .lacks(theirs, settings, ComparedAbilities::ALL)
-                .is_none();
-        let lacking = theirs.lacks(own, settings, ComparedAbilities::ALL);
+        let is_comparable = member.advertisement().config == self.context.node.settings.config;
+        let disadvantage = theirs.disadvantage_against(own, settings, ComparedAbilities::ALL);
         let unchecked = theirs
             .abilities
             .awaits_check
             .then_some(Reason::PortUnchecked);
-        lacking.filter(|_| is_comparable).or(unchecked)
+        disadvantage.filter(|_| is_comparable).or(unchecked)
     }
 
     /// Whether nothing suggests that a candidate serves the clients worse than this node.
