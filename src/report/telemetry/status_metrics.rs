@@ -190,7 +190,7 @@ fn add_outages(families: &mut Families<'_>, status: &Status) {
             ("cause", outage.map_or("none", Into::into)),
         ];
         families.add("chinthe_outage", &labels, outage.is_some(),
-            "Whether the status has an outage of a service, or of a VIP's local port or tracked check. The cause is `none` while it has none.");
+            "Whether the status has an outage of a service, or of a VIP's local port or tracked check. A missing holder counts after 1 s. The cause is `none` without an outage.");
     };
     for service in status.services.iter().filter(|service| service.enabled) {
         add("", &service.name, service.outage);
