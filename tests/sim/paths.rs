@@ -274,6 +274,30 @@ fn a_node_is_tried_again_when_a_port_opens_that_was_closed_on_all_nodes() {
 }
 
 #[test]
+fn a_node_that_has_failed_the_checks_is_tried_again_when_it_reaches_its_backends() {
+    let common = Common {
+        backends: 1,
+        check_interval: Some(STEP),
+        ..checked(false)
+    };
+    let mut world = cluster_with(2, 1, &common);
+    let reach = |reaches| Fault::Reach {
+        machine: 0,
+        backend: 0,
+        reaches,
+    };
+    let faults = Faults {
+        as_holder: &[0],
+        ..Faults::default()
+    };
+    world.inject(&reach(false));
+    assert_eq!(run(&mut world, faults, 20).0, [0, 1]);
+    assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
+    world.inject(&reach(true));
+    assert_eq!(run(&mut world, Faults::default(), 20).0, [1, 0]);
+}
+
+#[test]
 fn a_holder_with_a_closed_port_hands_over_to_the_first_node_that_is_repaired() {
     let mut world = cluster_with(3, 1, &with_gossip(false));
     let closed_on = |machines| Faults {
