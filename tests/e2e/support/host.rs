@@ -11,11 +11,17 @@ use chinthe_lab::{LabError, Machine, Node};
 use crate::support::harness::is_installed;
 use crate::support::program::Program;
 
-/// Docker and Kubernetes switch forwarding on. Red Hat's distributions have the strict filter.
-const SETTINGS: [&str; 3] = [
-    "ipv4/ip_forward",
-    "ipv6/conf/all/forwarding",
-    "ipv4/conf/all/rp_filter",
+const SETTINGS: [(&str, &str); 7] = [
+    // Docker and Kubernetes switch forwarding on. Red Hat's distributions have the strict filter.
+    ("ipv4/ip_forward", "1"),
+    ("ipv6/conf/all/forwarding", "1"),
+    ("ipv4/conf/all/rp_filter", "1"),
+    // The ARP and ND entries of a machine that is off expire within 7 s. With the defaults that takes
+    // up to 53 s, which few tests last. Clients keep the defaults, so they depend on announcements.
+    ("ipv4/neigh/eth1/base_reachable_time_ms", "2000"),
+    ("ipv6/neigh/eth1/base_reachable_time_ms", "2000"),
+    ("ipv4/neigh/eth1/delay_first_probe_time", "1"),
+    ("ipv6/neigh/eth1/delay_first_probe_time", "1"),
 ];
 
 /// A common firewall for a server, with the openings of the guide's "Firewalls". Add a rule only
@@ -51,7 +57,7 @@ pub(crate) fn prepare(node: &Node) -> Result<(), LabError> {
     if !firewall_file(node).exists() {
         let result = SETTINGS
             .iter()
-            .try_for_each(|name| set(node.machine(), name, "1"));
+            .try_for_each(|(name, value)| set(node.machine(), name, value));
         result.map_err(|source| LabError::System {
             doing: "change the kernel's settings".into(),
             source,
