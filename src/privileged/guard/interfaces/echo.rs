@@ -31,6 +31,13 @@ pub(crate) struct Echo {
     identifier: u16,
 }
 
+/// Opens a raw socket with the protocol and the interface of `other`.
+fn open_like(other: &Socket) -> io::Result<Socket> {
+    let socket = Socket::new(other.domain()?, Type::RAW.nonblocking(), other.protocol()?)?;
+    socket.bind_device(other.device()?.as_deref())?;
+    Ok(socket)
+}
+
 impl Echo {
     pub(crate) fn open(interface: &str, with_ipv6: bool) -> io::Result<Self> {
         let open = |domain, protocol| {
@@ -56,14 +63,18 @@ impl Echo {
     /// reply.
     pub(crate) fn send_request(&self, address: IpAddr) {
         let to = SocketAddr::new(address, 0).into();
-        let _ = match (address, &self.ipv6) {
-            (IpAddr::V4(_), _) => self.ipv4.send_to(&request(REQUEST, self.identifier), &to),
+        let (socket, kind) = match (address, &self.ipv6) {
+            (IpAddr::V4(_), _) => (&self.ipv4, REQUEST),
             // The kernel computes the checksum for IPv6.
-            (IpAddr::V6(_), Some(socket)) => {
-                socket.send_to(&request(REQUEST_IPV6, self.identifier), &to)
-            }
-            (IpAddr::V6(_), None) => Ok(0),
+            (IpAddr::V6(_), Some(socket)) => (socket, REQUEST_IPV6),
+            (IpAddr::V6(_), None) => return,
         };
+        let request = request(kind, self.identifier);
+        let sent = socket.send_to(&request, &to);
+        // Requests for vacant addresses wait for ARP or ND, and hundreds of them fill the send buffer.
+        if sent.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+            let _ = open_like(socket).and_then(|spare| spare.send_to(&request, &to));
+        }
     }
 
     /// Reads the queued echo replies, and returns the addresses that have sent them.

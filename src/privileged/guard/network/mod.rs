@@ -45,15 +45,20 @@ impl Peers {
     }
 
     pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) {
+        // Each recipient gets a socket of its own. Datagrams for a machine that is off wait for ARP or
+        // ND, and would fill a common send buffer.
+        let open = |peer| (peer, open_socket(self.address).ok());
+        let recipients: Vec<_> = self.recipients.iter().map(open).collect();
         for resignation in resignations {
             let message = message::encode(&Message::Resignation(resignation));
-            for peer in &self.recipients {
+            for (peer, socket) in &recipients {
+                let socket = socket.as_ref().unwrap_or(&self.socket);
                 let route = Route {
                     from: self.address,
                     to: peer.ip(),
                 };
                 for datagram in self.sealer.seal(&message, route) {
-                    let _ = self.socket.send_to(&datagram, peer);
+                    let _ = socket.send_to(&datagram, peer);
                 }
             }
         }
