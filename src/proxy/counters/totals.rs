@@ -57,6 +57,8 @@ pub struct ServiceCounters {
     pub bytes: Bytes,
     /// Connection attempts that followed a failed or overdue one of the same client.
     pub retries: u64,
+    /// Datagrams of a UDP service that could not be sent to their client.
+    pub send_failures: u64,
     /// Durations of successful connects, with [`CONNECT_DURATION_BOUNDS`].
     pub connect_duration: Histogram,
     /// Time from accept to close of connections that had a backend, with

@@ -38,6 +38,7 @@ pub(crate) struct WorkerServiceCounters {
     pub(crate) received: Count,
     pub(crate) sent: Count,
     pub(crate) retries: Count,
+    pub(crate) send_failures: Count,
     connect_duration: WorkerHistogram<{ CONNECT_DURATION_BOUNDS.len() + 1 }>,
     /// The latest connect duration in each bucket, in nanoseconds.
     latest_connects: [Count; CONNECT_DURATION_BOUNDS.len() + 1],
@@ -179,6 +180,7 @@ impl WorkerServiceCounters {
         sum.bytes.received += self.received.get();
         sum.bytes.sent += self.sent.get();
         sum.retries += self.retries.get();
+        sum.send_failures += self.send_failures.get();
         self.connect_duration.add_to(&mut sum.connect_duration);
         self.connection_duration
             .add_to(&mut sum.connection_duration);

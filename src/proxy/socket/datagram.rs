@@ -9,6 +9,8 @@ use std::os::fd::AsRawFd;
 use libc::{c_int, cmsghdr, in_pktinfo, in6_pktinfo};
 use socket2::{MsgHdr, SockAddr, Socket};
 
+use super::neighbour::{self, NextHop};
+
 /// One control message (cmsg(3)) with the packet information of either IP version.
 #[repr(C, align(8))]
 struct Control([u8; 40]);
@@ -109,13 +111,46 @@ pub(crate) fn receive(
     Ok((length, sender, target))
 }
 
-/// Sends one datagram from the local address `source`.
+/// How many bytes of the socket's send buffer are in use.
+#[allow(unsafe_code)]
+fn queued_bytes(socket: &Socket) -> usize {
+    let mut bytes: c_int = 0;
+    // SAFETY: this request writes one `int`: `SIOCOUTQ` in udp(7). A failure leaves it at 0.
+    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    bytes as usize
+}
+
+/// Whether a datagram for `client` may use the send buffer, which all clients of a listener share.
+///
+/// A datagram for a machine that is off stays in the buffer for three seconds, while it waits for
+/// ARP or ND. So such datagrams get only a part of the buffer, and the rest stays free for the others.
+fn has_room(socket: &Socket, source: IpAddr, client: SocketAddr) -> io::Result<bool> {
+    let queued = queued_bytes(socket);
+    if queued == 0 {
+        return Ok(true);
+    }
+    let size = socket.send_buffer_size()?;
+    if queued < size / 4 {
+        return Ok(true);
+    }
+    Ok(match neighbour::next_hop(source, client) {
+        NextHop::Resolved => true,
+        NextHop::Unknown => queued < size / 2,
+        NextHop::Silent => false,
+    })
+}
+
+/// Sends one datagram from the local address `source`. Fails with `WouldBlock` if the send buffer
+/// has no room for it.
 pub(crate) fn send(
     socket: &Socket,
     bytes: &[u8],
     source: IpAddr,
     to: SocketAddr,
 ) -> io::Result<usize> {
+    if !has_room(socket, source, to)? {
+        return Err(io::ErrorKind::WouldBlock.into());
+    }
     let to = SockAddr::from(to);
     let data = [IoSlice::new(bytes)];
     let control = Control::with_source(source);

@@ -4,5 +4,6 @@ pub(crate) mod connect;
 pub(crate) mod datagram;
 pub(crate) mod flow;
 pub(crate) mod listener;
+mod neighbour;
 pub(crate) mod side;
 pub(crate) mod token;

@@ -222,12 +222,14 @@ impl Session {
                     let is_last = self.missing_answers == 1;
                     self.missing_answers = self.missing_answers.saturating_sub(1);
                     self.selection.forget_failures();
-                    let sent = datagram::send(listener, &buffer[..length], frontend.ip(), address)
-                        .unwrap_or(0);
+                    let sent = datagram::send(listener, &buffer[..length], frontend.ip(), address);
+                    if sent.is_err() {
+                        context.counters(self.service).send_failures.add(1);
+                    }
                     self.count(
                         Bytes {
                             received: 0,
-                            sent: sent as u64,
+                            sent: sent.unwrap_or(0) as u64,
                         },
                         context,
                     );

@@ -412,6 +412,11 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
                 "Connections of clients that may be open: the service's own limit, else the limit shared by all services.",
             ),
             (
+                "chinthe_service_send_failures_total",
+                &traffic.send_failures,
+                "Datagrams of a UDP service that could not be sent to their client.",
+            ),
+            (
                 "chinthe_service_connect_retries_total",
                 &traffic.retries,
                 "Attempts to connect a client to another backend after the first one failed or was slow.",

@@ -10,6 +10,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use socket2::{Domain, Socket, Type};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -29,6 +30,7 @@ pub(super) const TESTS: &[Test] = &[
         .rewrites_packets()
         .long(),
     test_fn!(a_refused_reload_of_the_cluster_costs_no_datagram).long(),
+    test_fn!(replies_to_machines_that_are_off_cost_the_other_clients_nothing),
     test_fn!(all_replies_to_one_query_arrive_in_order).long(),
     test_fn!(a_reload_changes_the_protocol_of_a_port).long(),
     test_fn!(balance_source_keeps_each_client_on_its_backend_through_a_failover).long(),
@@ -108,6 +110,41 @@ fn wait_for_metric(lab: &Lab, family: &str, value: u64) -> Outcome {
     let node = lab.node("ha1")?;
     let is_reached = || sum(node, family, &[]).is_ok_and(|sum| sum as u64 == value);
     Ok(lab.wait_for(&format!("{family} to be {value}"), WAIT_TIMEOUT, is_reached)?)
+}
+
+fn replies_to_machines_that_are_off_cost_the_other_clients_nothing(sandbox: Sandbox) -> Outcome {
+    let lab = lab(sandbox, "balance = 'first'\ncheck = { type = 'none' }")?;
+    let node = lab.node("ha1")?;
+    fs::write(
+        node.config(),
+        with(&file(node)?, "workers = 3", "workers = 1"),
+    )?;
+    serve(node, 1)?;
+    start(&lab, node)?;
+    let machine = lab.machine("client")?;
+    let query = "x".repeat(1200);
+    for network in ["192.168.56.", "fd56::"] {
+        let address = |host: u8| format!("{network}{host}").parse::<IpAddr>();
+        let service = SocketAddr::new(address(21)?, 53);
+        let open = |source: IpAddr| {
+            machine.namespace().within(|| {
+                let socket = Socket::new(Domain::for_address(service), Type::DGRAM, None)?;
+                // The socket can then send from an address for which no machine answers.
+                socket.set_ip_transparent_v4(true)?;
+                socket.bind(&SocketAddr::new(source, 0).into())?;
+                socket.connect(&service.into())?;
+                socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+                Ok(UdpSocket::from(socket))
+            })
+        };
+        let running = [open(address(100)?)?];
+        for host in (200..210).cycle().take(200) {
+            exchange(&running, &query)?;
+            open(address(host)?)?.send(query.as_bytes())?;
+        }
+    }
+    assert!(sum(node, "chinthe_service_send_failures_total", &[])? > 0.0);
+    Ok(())
 }
 
 fn all_replies_to_one_query_arrive_in_order(sandbox: Sandbox) -> Outcome {
