@@ -23,6 +23,8 @@
 mod identity;
 mod sockets;
 
+mod sender;
+
 pub mod gossip;
 pub mod vrrp;
 
@@ -30,7 +32,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::BorrowedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_config::Failure;
@@ -38,10 +40,11 @@ use chinthe_core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Messag
 use chinthe_wire::seal::{Channel, Envelope, Opened, Reject, Route, SavedEnvelope};
 use chinthe_wire::{member_id, message};
 
+use self::sender::Sender;
 use self::sockets::{BeaconSockets, UnicastSocket};
 
 pub use self::identity::Identity;
-pub use self::sockets::PORT;
+pub use self::sockets::{PORT, bind};
 
 /// This node sends to no more addresses than this.
 const MAX_ADDRESSES: usize = 128;
@@ -59,8 +62,7 @@ const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The sockets, and the addresses of the other nodes.
 pub struct Peers {
     unicast: UnicastSocket,
-    /// A copy of the unicast socket for the gossip thread.
-    gossip_socket: Arc<Mutex<UdpSocket>>,
+    sender: Arc<Sender>,
     beacons: BeaconSockets,
     envelope: Envelope,
     beacon_envelope: Envelope,
@@ -110,17 +112,17 @@ pub enum Received {
 }
 
 impl Peers {
-    /// `interfaces` are those of the VIPs. `inherited` is the old daemon's socket for the same
-    /// address.
+    /// `interfaces` are those of the VIPs. `socket` is the result of [`bind`], in this daemon or in
+    /// the one that it replaces.
     pub fn open(
         identity: &Identity,
         interfaces: &[String],
-        inherited: Option<UdpSocket>,
+        socket: UdpSocket,
     ) -> Result<Self, Failure> {
-        let unicast = UnicastSocket::open(identity.address, inherited)?;
+        let socket = Arc::new(socket);
         Ok(Self {
-            gossip_socket: Arc::new(Mutex::new(unicast.try_clone()?)),
-            unicast,
+            sender: Arc::new(Sender::new(Arc::clone(&socket))),
+            unicast: UnicastSocket::new(socket),
             beacons: BeaconSockets::open(interfaces)?,
             envelope: identity.envelope(Channel::Advertisement),
             beacon_envelope: identity.envelope(Channel::Beacon),
@@ -181,14 +183,9 @@ impl Peers {
     /// Sends and receives with another own address from now on.
     pub fn set_address(&mut self, address: IpAddr) -> Result<(), Failure> {
         let own_address = SocketAddr::new(address, PORT);
-        let unicast = UnicastSocket::open(own_address, None)?;
-        let gossip_socket = unicast.try_clone()?;
-        // The gossip thread holds the lock only while it sends one datagram, which doesn't block.
-        *self
-            .gossip_socket
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = gossip_socket;
-        self.unicast = unicast;
+        let socket = Arc::new(bind(own_address)?);
+        self.sender.set_source(Arc::clone(&socket));
+        self.unicast = UnicastSocket::new(socket);
         self.own_address = own_address;
         self.addresses.remove(&own_address);
         Ok(())
@@ -292,9 +289,10 @@ impl Peers {
                 .unwrap_or(0);
         }
         let body = message::encode(&Message::Advertisement(advertisement));
+        self.sender.set_recipients(&self.addresses());
         for address in self.addresses.keys() {
             let route = self.route_to(address.ip());
-            self.unicast
+            self.sender
                 .send(&self.envelope.seal(&body, route), *address);
         }
         (self.addresses.len() as u64, beacons)
@@ -305,13 +303,13 @@ impl Peers {
         let datagrams = self
             .envelope
             .seal(&message::encode(message), self.route_to(to));
-        self.unicast.send(&datagrams, SocketAddr::new(to, PORT));
+        self.sender.send(&datagrams, SocketAddr::new(to, PORT));
     }
 
     /// Sends a message of this node's forwarder to that of the node with this address.
     pub fn send_connections(&mut self, to: IpAddr, message: &[u8]) {
         let datagrams = self.connections_envelope.seal(message, self.route_to(to));
-        self.unicast.send(&datagrams, SocketAddr::new(to, PORT));
+        self.sender.send(&datagrams, SocketAddr::new(to, PORT));
     }
 
     fn route_to(&self, to: IpAddr) -> Route {
@@ -323,11 +321,13 @@ impl Peers {
 
     /// For gossip, which uses the same port. It repeats what is lost.
     pub fn gossip_sender(&self) -> gossip::SendDatagram {
-        let socket = Arc::clone(&self.gossip_socket);
-        Box::new(move |datagram, to| {
-            let socket = socket.lock().unwrap_or_else(PoisonError::into_inner);
-            drop(socket.send_to(datagram, to));
-        })
+        let sender = Arc::clone(&self.sender);
+        Box::new(move |datagram, to| sender.send(&[datagram], to))
+    }
+
+    /// How many unicast datagrams the kernel has refused to send since the last call.
+    pub fn take_send_failures(&self) -> u64 {
+        self.sender.take_failures()
     }
 
     /// The sockets to wait for before [`receive`](Self::receive).
@@ -387,7 +387,7 @@ impl Peers {
             }
             Ok(Opened::Incomplete) => Received::Incomplete,
             Ok(Opened::Reply(reply)) => {
-                self.unicast.send(&[reply], from);
+                self.sender.send(&[reply], from);
                 Received::Handshake
             }
             Ok(Opened::Proven(_)) => {
@@ -434,7 +434,7 @@ impl Peers {
                 .seal(&message::encode(&Message::Query), self.route_to(from.ip()));
             if answer.concat().len() < length {
                 self.refusal_sent_at = Some(now);
-                self.unicast.send(&answer, from);
+                self.sender.send(&answer, from);
             }
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
@@ -28,42 +29,42 @@ const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 /// The bytes of a datagram, its sender, and how long it has waited in the socket.
 type Datagram<'a> = (&'a [u8], SocketAddr, Duration);
 
-/// Port 7780/udp on the node's own address.
+/// Opens port 7780/udp on the node's own address. Call this as the user that the daemon runs as,
+/// because only sockets of one user can share a port.
+pub fn bind(address: SocketAddr) -> Result<UdpSocket, Failure> {
+    let open = || -> io::Result<UdpSocket> {
+        let socket = socket(address)?;
+        socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
+        socket.bind(&address.into())?;
+        // Set after the bind, so that the bind fails if another chinthe has the port.
+        socket.set_reuse_port(true)?;
+        Ok(socket.into())
+    };
+    open().map_err(|source| match source.kind() {
+        io::ErrorKind::AddrInUse => in_use(address),
+        io::ErrorKind::AddrNotAvailable => Failure::new(
+            format!("{} is not an address of this machine", address.ip()),
+            "if it arrives later, for example by DHCP, start chinthe again, as systemd does; else correct \
+             `[cluster.nodes]`, or choose the node with `--node NAME`",
+        ),
+        _ => failure(&format!("{address}/udp can't be opened"), &source),
+    })
+}
+
+/// The receiving side of port 7780/udp.
 pub(super) struct UnicastSocket {
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
     buffer: Vec<u8>,
     /// When the socket last had no datagram.
     empty_at: Instant,
 }
 
 impl UnicastSocket {
-    pub(super) fn open(address: SocketAddr, inherited: Option<UdpSocket>) -> Result<Self, Failure> {
-        let open = || -> io::Result<UdpSocket> {
-            let socket = socket(address)?;
-            socket.set_recv_buffer_size(RECEIVE_BUFFER)?;
-            socket.bind(&address.into())?;
-            Ok(socket.into())
-        };
-        let socket = inherited.map_or_else(open, Ok).map_err(|source| match source.kind() {
-            io::ErrorKind::AddrInUse => in_use(address),
-            io::ErrorKind::AddrNotAvailable => Failure::new(
-                format!("{} is not an address of this machine", address.ip()),
-                "if it arrives later, for example by DHCP, start chinthe again, as systemd does; else correct \
-                 `[cluster.nodes]`, or choose the node with `--node NAME`",
-            ),
-            _ => failure(&format!("{address}/udp can't be opened"), &source),
-        })?;
-        Ok(Self {
+    pub(super) fn new(socket: Arc<UdpSocket>) -> Self {
+        Self {
             socket,
             buffer: vec![0; MAX_DATAGRAM],
             empty_at: Instant::now(),
-        })
-    }
-
-    /// Ignores errors: a lost datagram is repeated, or the next one replaces it.
-    pub(super) fn send(&self, datagrams: &[Vec<u8>], to: SocketAddr) {
-        for datagram in datagrams {
-            let _ = self.socket.send_to(datagram, to);
         }
     }
 
@@ -77,12 +78,6 @@ impl UnicastSocket {
             from,
             age_of_last(&self.socket, self.empty_at),
         ))
-    }
-
-    pub(super) fn try_clone(&self) -> Result<UdpSocket, Failure> {
-        self.socket
-            .try_clone()
-            .map_err(|error| failure("can't copy a socket", &error))
     }
 
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
@@ -215,7 +210,7 @@ fn open_on(socket: Socket, interface: &str, index: u32) -> io::Result<UdpSocket>
     Ok(socket.into())
 }
 
-fn socket(address: SocketAddr) -> io::Result<Socket> {
+pub(super) fn socket(address: SocketAddr) -> io::Result<Socket> {
     Socket::new(
         Domain::for_address(address),
         Type::DGRAM.nonblocking().cloexec(),

@@ -24,7 +24,8 @@ fn identity(name: &str, address: IpAddr, random: u8, secret: &[u8], cluster: &st
 
 fn open(name: &str, last: u8, secret: &[u8], cluster: &str) -> Peers {
     let identity = identity(name, address(last).ip(), last, secret, cluster);
-    Peers::open(&identity, &[], None).expect("no other test uses the address")
+    let socket = bind(identity.address).expect("no other test uses the address");
+    Peers::open(&identity, &[], socket).expect("there are no interfaces")
 }
 
 fn address(last: u8) -> SocketAddr {
@@ -281,13 +282,7 @@ fn an_advertisement_under_another_node_s_name_is_rejected() {
 #[test]
 fn the_error_says_whether_the_port_is_in_use_or_the_address_is_wrong() {
     let _first = open("a", 11, SECRET, "c");
-    let error = |address: IpAddr| {
-        let identity = identity("x", address, 1, SECRET, "c");
-        Peers::open(&identity, &[], None)
-            .err()
-            .expect("a failure")
-            .message
-    };
+    let error = |address: IpAddr| bind((address, PORT).into()).unwrap_err().message;
     assert!(error(address(11).ip()).ends_with("is in use"));
     assert_eq!(
         error(Ipv4Addr::new(192, 0, 2, 1).into()),

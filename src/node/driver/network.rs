@@ -213,6 +213,8 @@ impl Network {
             .advertise(advertisement, core.take_beacon(clock::now()));
         report.count_messages(Channel::Advertisement, "out", sent);
         report.count_messages(Channel::Beacon, "out", beacons);
+        let failures = &report.metrics.counters.peer_send_failures;
+        failures.with([]).inc_by(self.peers.take_send_failures());
     }
 
     pub(super) fn send(

@@ -145,11 +145,13 @@ pub(super) fn prepare(
         incarnation: Incarnation(random()),
         cookies: random(),
     };
-    let mut peers = Peers::open(
-        &own,
-        &interfaces,
-        inherited.sockets.take(&Purpose::Peers(identity.address)),
-    )?;
+    let socket = match inherited.sockets.take(&Purpose::Peers(identity.address)) {
+        Some(socket) => socket,
+        None => user
+            .run(|| peers::bind(own.address))
+            .map_err(|error| privileges_error(&error))??,
+    };
+    let mut peers = Peers::open(&own, &interfaces, socket)?;
     peers.add_configured(known_addresses(config));
     let admin = AdminListeners::open(&node, certificate, user, inherited, has_crashed)?;
 

@@ -97,6 +97,9 @@ counters! {
     peer_messages_rejected: IntCounterVec["channel", "reason"]
         all_of(&[&CHANNELS, &[names::<Reject>(), vec!["busy", "large", "foreign"]].concat()]),
         Opts::new("chinthe_peer_messages_rejected_total", "Messages from the network that were dropped, by reason.");
+    peer_send_failures: IntCounterVec[] all_of(&[]), Opts::new(
+        "chinthe_peer_send_failures_total",
+        "Datagrams for other nodes that the kernel refused to send. The number can rise while a node is off.");
     gossip_bytes: IntCounterVec["direction"] all_of(&[&["in", "out"]]), Opts::new(
         "chinthe_gossip_bytes_total",
         "Bytes of gossip sent to other nodes and accepted from them, encrypted, without UDP headers.");

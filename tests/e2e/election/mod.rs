@@ -2,6 +2,7 @@
 
 mod broken_paths;
 pub(crate) mod client_network;
+mod dead_nodes;
 mod discovery;
 mod explain;
 mod failover;
@@ -35,6 +36,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     health_views::TESTS,
     explain::TESTS,
     membership::TESTS,
+    dead_nodes::TESTS,
     discovery::TESTS,
     many_nodes::TESTS,
     client_network::TESTS,

@@ -305,6 +305,8 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_service_bytes_total", "counter"),
         ("chinthe_service_connect_duration_seconds", "histogram"),
         ("chinthe_service_connect_retries_total", "counter"),
+        ("chinthe_service_send_failures_total", "counter"),
+        ("chinthe_peer_send_failures_total", "counter"),
         ("chinthe_service_connection_duration_seconds", "histogram"),
         ("chinthe_forwarding_copies", "gauge"),
         ("chinthe_forwarding_delay_seconds", "gauge"),
