@@ -31,6 +31,9 @@ pub enum Input {
         message: Message,
         age: Duration,
     },
+    /// An authenticated message has a format that this version can't read. Its sender may hold any
+    /// VIP.
+    OtherVersion,
     /// The guard of a member's dead daemon resigned on its behalf.
     GuardResigned {
         of: MemberId,

@@ -160,12 +160,14 @@ impl Peer {
             clock::now(),
         ) {
             Ok(Opened::Reply(reply)) => return Some(reply),
-            Ok(Opened::Data { body, .. }) => {
-                if let Ok(Message::Advertisement(advertisement)) = message::decode(&body) {
+            Ok(Opened::Data { body, .. }) => match message::decode(&body) {
+                Ok(Message::Advertisement(advertisement)) => {
                     self.clock_difference = difference_to_now(advertisement.wall_clock);
                     self.advertisement = Some(advertisement);
                 }
-            }
+                Err(Reject::Version) => self.rejected = Some(Reject::Version),
+                Ok(_) | Err(_) => {}
+            },
             Err(reject @ (Reject::Cluster | Reject::Key | Reject::Forged | Reject::Version)) => {
                 self.rejected = Some(reject);
             }

@@ -105,6 +105,8 @@ pub enum Received {
     Incomplete,
     /// The datagram from this address was refused.
     Rejected(Channel, Reject, SocketAddr),
+    /// The node at this address has the secret, and sends messages that this version can't read.
+    OtherVersion(Channel, SocketAddr),
     /// A datagram for gossip, still sealed, and its sender's address.
     Gossip(Vec<u8>, SocketAddr),
     /// A message of the forwarder on the node with this address.
@@ -382,6 +384,11 @@ impl Peers {
                 }
                 match self.input(channel, (sender, incarnation), from.ip(), &body, age, now) {
                     Ok(input) => Received::Input(channel, input),
+                    Err(Reject::Version) => {
+                        self.beacon_envelope
+                            .accept_incarnation(sender, incarnation, now);
+                        Received::OtherVersion(channel, from)
+                    }
                     Err(reject) => Received::Rejected(channel, reject, from),
                 }
             }

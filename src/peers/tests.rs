@@ -52,7 +52,7 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         last_seen: vec![],
         voters: chinthe_core::Voters::default(),
         can_vote: false,
-        extension: None,
+        extension: chinthe_core::Extension::default(),
     }
 }
 

@@ -1,26 +1,37 @@
 //! Messages between nodes as bytes. They are the body of a sealed envelope.
 //!
 //! ```text
-//!  | version 1 | the entries of the VIPs, if it is an advertisement | the message | its extension, if any |
+//!  | version | the entries of the VIPs, if it is an advertisement | the message | extensions |
+//!  each extension: | tag | length | value |
 //! ```
 //!
-//! All parts are encoded with postcard. Bytes after the last known field are ignored, so that a newer
-//! version can add fields at the end.
+//! All parts are encoded with postcard. A reader skips each extension whose tag it doesn't have, and
+//! uses the default for a missing one. So a later version can add extensions to any message, or leave
+//! some out, without a new [`VERSION`].
 
 use std::net::IpAddr;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Advertisement, Cause, HandOverRefusal, Holder, Mac, MemberId, Message, PathFailure, Reason,
-    Verdict, VipAdvertisement, VipId, VipState,
+    Advertisement, Cause, Extension, HandOverRefusal, Holder, Mac, MemberId, Message, PathFailure,
+    Reason, Verdict, VipAdvertisement, VipId, VipState,
 };
 
-const VERSION: u8 = 6;
+/// The version of the format. Nodes with different ones can't work in one cluster.
+pub const VERSION: u8 = 7;
+
+// The tags of the fields of [`Extension`]. Never use a tag again for something else.
+const LISTENERS: u16 = 1;
+const OTHER_ADDRESS: u16 = 2;
+const ONLY_MULTICAST_FROM: u16 = 3;
+const DRAINED_BACKENDS: u16 = 4;
+
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
 /// The shortest and the longest advertisement interval that a node accepts from another.
@@ -34,30 +45,72 @@ const FLAGS: usize = 9;
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
-    let encoded = match message {
-        Message::Advertisement(advertisement) => {
-            let entries: Vec<Entry> = advertisement.vips.iter().map(Entry::pack).collect();
-            match &advertisement.extension {
-                Some(extension) => postcard::to_stdvec(&(VERSION, entries, message, extension)),
-                None => postcard::to_stdvec(&(VERSION, entries, message)),
-            }
-        }
-        _ => postcard::to_stdvec(&(VERSION, Vec::<Entry>::new(), message)),
+    let Message::Advertisement(advertisement) = message else {
+        return to_bytes(&(VERSION, Vec::<Entry>::new(), message));
     };
-    encoded.expect("postcard has all types of a message")
+    let entries: Vec<Entry> = advertisement.vips.iter().map(Entry::pack).collect();
+    let mut bytes = to_bytes(&(VERSION, entries, message));
+    let Extension {
+        listeners,
+        other_address,
+        only_multicast_from,
+        drained_backends,
+    } = &advertisement.extension;
+    add_extension(&mut bytes, LISTENERS, listeners);
+    add_extension(&mut bytes, OTHER_ADDRESS, other_address);
+    add_extension(&mut bytes, ONLY_MULTICAST_FROM, only_multicast_from);
+    add_extension(&mut bytes, DRAINED_BACKENDS, drained_backends);
+    bytes
 }
 
-/// Decodes a message. It is [malformed](Reject::Malformed) if it has another version, is too short,
-/// or has a field out of its range.
+fn to_bytes(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("postcard has all types of a message")
+}
+
+fn add_extension<T: Serialize + Default + PartialEq>(bytes: &mut Vec<u8>, tag: u16, value: &T) {
+    if *value != T::default() {
+        bytes.extend(to_bytes(&(tag, to_bytes(value))));
+    }
+}
+
+fn read_extensions(mut bytes: &[u8]) -> Result<Extension, Reject> {
+    /// A value that only a later version can read counts as missing.
+    fn read<T: DeserializeOwned + Default>(value: &[u8]) -> T {
+        postcard::from_bytes(value).unwrap_or_default()
+    }
+    let mut extension = Extension::default();
+    while !bytes.is_empty() {
+        let ((tag, value), rest) =
+            postcard::take_from_bytes(bytes).map_err(|_| Reject::Malformed)?;
+        match tag {
+            LISTENERS => extension.listeners = read(value),
+            OTHER_ADDRESS => extension.other_address = read(value),
+            ONLY_MULTICAST_FROM => extension.only_multicast_from = read(value),
+            DRAINED_BACKENDS => extension.drained_backends = read(value),
+            _unknown => {}
+        }
+        bytes = rest;
+    }
+    Ok(extension)
+}
+
+/// The bytes of a body that follow its version.
+fn strip_version(body: &[u8]) -> Result<&[u8], Reject> {
+    match body {
+        [VERSION, rest @ ..] => Ok(rest),
+        [] => Err(Reject::Malformed),
+        _ => Err(Reject::Version),
+    }
+}
+
+/// Decodes a message. Fails with [`Reject::Version`] if it has another version, and with
+/// [`Reject::Malformed`] if it is too short or has a field out of its range.
 pub fn decode(body: &[u8]) -> Result<Message, Reject> {
-    let Ok(((VERSION, entries, mut message), rest)) =
-        postcard::take_from_bytes::<(u8, Vec<Entry>, Message)>(body)
-    else {
-        return Err(Reject::Malformed);
-    };
+    let parts = postcard::take_from_bytes::<(Vec<Entry>, Message)>(strip_version(body)?);
+    let ((entries, mut message), rest) = parts.map_err(|_| Reject::Malformed)?;
     if let Message::Advertisement(advertisement) = &mut message {
         advertisement.vips = entries.iter().map(Entry::unpack).collect();
-        advertisement.extension = postcard::from_bytes(rest).ok();
+        advertisement.extension = read_extensions(rest)?;
         advertisement.hang_timeout = advertisement.hang_timeout.min(LONGEST_HANG_TIMEOUT);
         if !is_valid(advertisement) {
             return Err(Reject::Malformed);
@@ -225,8 +278,8 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, ConnectionList, Extension, Findings, Grant, Incarnation, LastSeen,
-        ListenerState, PortId, RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
+        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, ListenerState, PortId,
+        RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
     };
     use proptest::prelude::*;
 
@@ -256,7 +309,7 @@ mod tests {
             usable_services: 0,
             voters: voters(),
             can_vote: true,
-            extension: None,
+            extension: Extension::default(),
             findings: Findings {
                 closed_ports: vec![(MemberId(9), None)],
                 failed_checks: vec![(MemberId(9), PortId(8))],
@@ -382,7 +435,7 @@ mod tests {
                 }],
             }),
             Message::Advertisement(Advertisement {
-                extension: Some(Extension {
+                extension: Extension {
                     listeners: [
                         (80, ListenerState::OnlyAtVip),
                         (81, ListenerState::Missing),
@@ -393,7 +446,7 @@ mod tests {
                     other_address: Some([192, 0, 2, 1].into()),
                     only_multicast_from: vec![MemberId(9)],
                     drained_backends: 300,
-                }),
+                },
                 ..advertisement()
             }),
         ]
@@ -417,9 +470,7 @@ mod tests {
 
     #[test]
     fn the_stored_messages_are_read_and_written() {
-        assert_read_and_written(include_str!("../../tests/versions/0.3.0/messages.txt"));
-        assert_read_and_written(include_str!("../../tests/versions/0.4.0/messages.txt"));
-        assert_read_and_written(include_str!("../../tests/versions/0.5.0/messages.txt"));
+        assert_read_and_written(include_str!("../../tests/versions/0.6.0/messages.txt"));
     }
 
     /// An earlier version reads a message of this one if the new bytes only follow the old ones.
@@ -489,10 +540,14 @@ mod tests {
     }
 
     #[test]
-    fn additional_fields_of_a_newer_version_are_ignored() {
-        let mut bytes = encode(&Message::Advertisement(advertisement()));
-        bytes.extend([1, 2, 3]);
-        assert_eq!(decode(&bytes), Ok(Message::Advertisement(advertisement())));
+    fn an_unknown_extension_is_skipped_wherever_it_stands() {
+        let message = examples().pop().unwrap();
+        let bytes = encode(&message);
+        let first_extension = encode(&Message::Advertisement(advertisement())).len();
+        for at in [first_extension, bytes.len()] {
+            let longer = [&bytes[..at], &[99, 2, 1, 1], &bytes[at..]].concat();
+            assert_eq!(decode(&longer).as_ref(), Ok(&message));
+        }
     }
 
     #[test]
@@ -511,7 +566,7 @@ mod tests {
     #[test]
     fn another_version_is_refused() {
         assert_eq!(decode(&[VERSION, 0, 1]), Ok(Message::Query));
-        assert_eq!(decode(&[2, 0, 1]), Err(Reject::Malformed));
+        assert_eq!(decode(&[2, 0, 1]), Err(Reject::Version));
     }
 
     #[test]

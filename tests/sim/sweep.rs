@@ -59,13 +59,14 @@ fn sweep() {
         // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the
         // next guard continues its holds. For the core, an interface without addresses is the same
         // as one that is down. Groups have their own test, and so has a VIP that
-        // loses all its addresses.
+        // loses all its addresses. All simulated nodes have the same version.
         let exceptions = [
             Cause::GuardLost,
             Cause::WithoutAddress,
             Cause::AddressRefused,
             Cause::Group,
             Cause::AddressesReplaced,
+            Cause::OtherVersion,
         ];
         for cause in Cause::VARIANTS
             .iter()

@@ -22,8 +22,7 @@ use chinthe_wire::{backend_id, check_id, member_id, secret_id, service_id, vip_i
 
 const DIRECTORY: &str = "tests/versions";
 
-/// The path and the text of this file in the directory of each version. 0.2.0 was never published,
-/// and has no messages.
+/// The path and the text of this file in the directory of each version that has it.
 fn stored(name: &str) -> Vec<(String, String)> {
     let entries = fs::read_dir(DIRECTORY)
         .expect("a directory")
@@ -33,9 +32,12 @@ fn stored(name: &str) -> Vec<(String, String)> {
         let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
         (path, text)
     };
-    let has_file =
-        |path: &PathBuf| path.is_dir() && !(name == "bytes.txt" && path.ends_with("0.2.0"));
-    entries.filter(has_file).map(read).collect()
+    let files: Vec<_> = entries
+        .filter(|path| path.join(name).exists())
+        .map(read)
+        .collect();
+    assert!(!files.is_empty(), "no version has {name}");
+    files
 }
 
 /// Asserts that each stored line has a present one with the same two first words, and with all its

@@ -218,12 +218,12 @@ impl Advertiser {
             findings: node.paths.findings.clone(),
             voters: node.settings.voters.clone().unwrap_or_default(),
             can_vote: node.can_vote,
-            extension: Some(Extension {
+            extension: Extension {
                 listeners: node.paths.host.listeners.clone(),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
-            }),
+            },
         }
     }
 }

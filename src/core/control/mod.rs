@@ -167,6 +167,7 @@ impl Core {
             } => {
                 self.receive(from, address, incarnation, message, now - age, now);
             }
+            Input::OtherVersion => node.record_other_version(now),
             Input::GuardResigned { of, resignation } => {
                 self.receive_guard_resignation(of, resignation, now);
             }

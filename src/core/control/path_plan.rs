@@ -152,7 +152,14 @@ impl Planner<'_> {
     fn listener(&self, path: &Path) -> Option<ListenerState> {
         let Context { now, members, .. } = *self.context;
         let port = path.address.port();
-        let of_member = |member: &Member| member.advertisement().listeners().get(&port).copied();
+        let of_member = |member: &Member| {
+            member
+                .advertisement()
+                .extension
+                .listeners
+                .get(&port)
+                .copied()
+        };
         let own = |port| self.host.listeners.get(&port).copied();
         let state = match path.way {
             Way::Router { .. } => {
@@ -172,10 +179,6 @@ impl Planner<'_> {
         state.filter(|state| path.service.is_none() || *state == ListenerState::Full)
     }
 
-    fn has_old_version(&self) -> bool {
-        self.context.members.has_old_version(self.context.now)
-    }
-
     fn through_vips(&self) -> Vec<Check> {
         let mut checks = Vec::new();
         for vip in self.vips {
@@ -193,9 +196,7 @@ impl Planner<'_> {
                 .get(holder.member)
                 .is_some_and(|holder| holder.advertisement().abilities.is_busy);
             let is_old_holder = vip.ring().next.is_some() && !is_elsewhere(leader);
-            for (service, settings) in
-                targets((!self.has_old_version()).then_some(vip), self.context)
-            {
+            for (service, settings) in targets([vip], self.context) {
                 let backends = forwarded_backends(service, settings);
                 for address in settings.frontends(&vip.settings().addresses) {
                     let backends = of_same_version(&backends, address.ip());
@@ -310,9 +311,8 @@ impl Planner<'_> {
                 .into_iter()
                 .chain(is_announced.then_some(Way::Router { vip: id }))
             {
-                let has_local_checks = vip.settings().is_all_active || !self.has_old_version();
-                for (service, settings) in targets(has_local_checks.then_some(vip), self.context)
-                    .filter(|(_, settings)| !settings.is_forwarded)
+                for (service, settings) in
+                    targets([vip], self.context).filter(|(_, settings)| !settings.is_forwarded)
                 {
                     checks.extend(settings.frontends(&vip.settings().addresses).filter_map(
                         |address| {
@@ -376,12 +376,9 @@ impl Planner<'_> {
         let covered: BTreeSet<_> = on_link
             .map(|check| (check.path.service, check.path.address.port()))
             .collect();
-        let has_old_version = self.has_old_version();
         let vips = self.vips.iter().filter(|vip| {
-            !has_old_version
-                && next
-                    .advertised(vip.id())
-                    .is_some_and(|vip| vip.state != VipState::Initialize)
+            next.advertised(vip.id())
+                .is_some_and(|vip| vip.state != VipState::Initialize)
         });
         let addresses = [Some(next.address()), self.other_address(next)];
         // Several VIPs can have the same port.
@@ -394,8 +391,7 @@ impl Planner<'_> {
                 .flat_map(|ip| settings.at_node(*ip))
             {
                 let backends = of_same_version(&backends, address.ip());
-                let is_possible = !settings.is_forwarded
-                    || !has_old_version && can_forward(member, service, &backends);
+                let is_possible = !settings.is_forwarded || can_forward(member, service, &backends);
                 let is_other_address = address.ip() != next.address();
                 let way = Way::Node {
                     member,
@@ -418,7 +414,7 @@ impl Planner<'_> {
     /// A member's own address of the other IP version, if all eligible nodes have one. Otherwise
     /// a node without one would have fewer closed ports, and so look better.
     fn other_address(&self, member: &Member) -> Option<IpAddr> {
-        let address = |member: &Member| member.advertisement().extension.as_ref()?.other_address;
+        let address = |member: &Member| member.advertisement().extension.other_address;
         let is_comparable = self.host.other_address.is_some()
             && self.eligible().all(|(_, member)| address(member).is_some());
         address(member).filter(|_| is_comparable)

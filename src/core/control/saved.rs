@@ -3,8 +3,8 @@
 //! The new daemon can be another version with another configuration. So the format has to describe
 //! itself (the driver uses JSON), and every struct in it has `#[serde(default)]`: a reader ignores
 //! unknown fields, and missing ones have their default. The names of the fields are therefore part
-//! of the format, and none may get another meaning. A test reads the file of each version in
-//! `saved/`.
+//! of the format, and none may get another meaning. `tests/versions/README.md` says how a
+//! release stores an example.
 
 use std::collections::BTreeMap;
 

@@ -512,38 +512,26 @@ fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
     );
 }
 
-/// The JSON pointers of the values in `old` that `new` doesn't have.
-fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> Vec<String> {
-    let below =
-        |key: &dyn ToString, old| lost_values(&format!("{path}/{}", key.to_string()), old, new);
-    match old {
-        serde_json::Value::Object(fields) => fields
-            .iter()
-            .flat_map(|(key, old)| below(key, old))
-            .collect(),
-        serde_json::Value::Array(items) => items
-            .iter()
-            .enumerate()
-            .flat_map(|(n, old)| below(&n, old))
-            .collect(),
-        value if new.pointer(path) == Some(value) => Vec::new(),
-        _lost => vec![path.to_owned()],
-    }
-}
-
-/// A field that was renamed would silently get its default. `#[serde(rename)]` keeps the old name.
 #[test]
-fn the_saved_state_of_version_0_3_0_is_read_without_loss() {
-    let json = include_str!("saved/0.3.0.json");
-    let state: SavedState = serde_json::from_str(json).expect("a saved state");
-    let old = json.parse().expect("JSON");
-    let read = serde_json::to_value(state).expect("JSON has all types");
-    assert_eq!(lost_values("", &old, &read), [""; 0]);
-    let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
-    assert_eq!(
-        (new.verdicts(), new.priority()),
-        (vec![Verdict::Up, Verdict::Down], 93)
-    );
+fn beside_an_unreadable_version_a_node_takes_no_vip_and_gives_none_up() {
+    let run_beside_other_version = |node: &mut TestNode| {
+        for _ in 0..50 {
+            node.handle(Input::OtherVersion);
+            node.run_for(Duration::from_millis(100));
+        }
+    };
+    let mut node = TestNode::holding(saved_settings());
+    run_beside_other_version(&mut node);
+    assert!(node.has_kept_vip());
+
+    let vip = node.core.vips()[0].id();
+    let cause = Cause::HoldExpired;
+    node.handle(Input::HoldLost { vip, cause });
+    run_beside_other_version(&mut node);
+    assert_eq!(node.core.ineligibility(vip), Some(Cause::OtherVersion));
+    assert_eq!(node.core.vips()[0].state(), VipState::Initialize);
+    node.run_for(Duration::from_secs(3));
+    assert_eq!(node.core.vips()[0].state(), VipState::Active);
 }
 
 #[test]

@@ -37,7 +37,6 @@ pub struct Shares {
     /// The number of nodes in the ring, as in [`Ring::steps`].
     pub steps: u8,
     /// The hash leaves the client's port out: `spread_by = "source"`.
-    #[serde(default)]
     pub is_by_source: bool,
 }
 

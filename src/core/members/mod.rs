@@ -416,13 +416,6 @@ impl Members {
         })
     }
 
-    /// Whether a running member has version 0.4.0. It checks fewer ports, and reports no clients of
-    /// local programs, so the other nodes compare only what it measures, too.
-    pub(crate) fn has_old_version(&self, now: Time) -> bool {
-        self.responsive(now)
-            .any(|(_, member)| member.advertisement.extension.is_none())
-    }
-
     /// All members that advertise a VIP, and what they advertise about it.
     pub(crate) fn advertising(&self, vip: VipId) -> impl Iterator<Item = Advertising<'_>> {
         // Members with the same configuration have the VIP at the same position.

@@ -1,5 +1,5 @@
 //! The messages between nodes, as data. `wire` encodes them with postcard, which
-//! has no names: add new fields and variants at the end.
+//! has no names: add new variants at the end, and new fields of an advertisement to [`Extension`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -133,13 +133,14 @@ pub struct Advertisement {
     /// The sender grants votes: it needs a majority, and its wait after the start is over (R14 of
     /// `PROTOCOL.md`).
     pub can_vote: bool,
-    /// `None` if the sender has version 0.4.0. `wire` encodes it after the message.
+    /// The optional fields. `wire` encodes them after the message.
     #[serde(skip)]
-    pub extension: Option<Extension>,
+    pub extension: Extension,
 }
 
-/// The part of an advertisement that version 0.5.0 has added.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+/// The optional fields of an advertisement. Each is sent with a tag and a length, unless it has its
+/// default value. So a version skips the fields that it doesn't have.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Extension {
     /// The sender's ports of services and local programs that are in an unusual state.
     pub listeners: BTreeMap<u16, ListenerState>,
@@ -166,14 +167,6 @@ pub enum ListenerState {
 }
 
 impl Advertisement {
-    /// The sender's ports that are in an unusual state.
-    pub(crate) fn listeners(&self) -> &BTreeMap<u16, ListenerState> {
-        static NONE: BTreeMap<u16, ListenerState> = BTreeMap::new();
-        self.extension
-            .as_ref()
-            .map_or(&NONE, |extension| &extension.listeners)
-    }
-
     /// Whether any VIP is in this state on the sender.
     pub(crate) fn has_vip_in(&self, state: VipState) -> bool {
         self.vips.iter().any(|vip| vip.state == state)

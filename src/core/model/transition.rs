@@ -131,6 +131,8 @@ pub enum Cause {
     PathFailed,
     /// A reload has replaced all addresses of the VIP.
     AddressesReplaced,
+    /// A running node has a version whose messages this node can't read.
+    OtherVersion,
 }
 
 impl Cause {

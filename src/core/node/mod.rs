@@ -27,6 +27,9 @@ const LONGEST_STOP: Duration = Duration::from_secs(30);
 /// ends the wait for connections.
 const SIGNAL_TIME: Duration = Duration::from_millis(300);
 
+/// How late the message of a node with another version may be.
+const OTHER_VERSION_MARGIN: Duration = Duration::from_millis(250);
+
 /// Everything outside a VIP's own record that its decisions depend on.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
@@ -81,6 +84,8 @@ pub(crate) struct NodeState {
     pub(crate) stop: Option<Stop>,
     /// See [`Input::BecomesWitness`](crate::Input::BecomesWitness).
     pub(crate) becomes_witness: bool,
+    /// Until when a node whose messages this version can't read counts as running.
+    pub(crate) other_version_until: Time,
 }
 
 impl NodeState {
@@ -113,6 +118,7 @@ impl NodeState {
             released_at: None,
             stop: None,
             becomes_witness: false,
+            other_version_until: Time::ZERO,
             settings: Arc::new(settings),
         };
         (node, vips)
@@ -183,6 +189,12 @@ impl NodeState {
         }
     }
 
+    /// Records a message that this version can't read. Its sender counts as running for longer
+    /// than the five intervals of a backup in a large cluster.
+    pub(crate) fn record_other_version(&mut self, now: Time) {
+        self.other_version_until = now + self.timing.interval * 5 + OTHER_VERSION_MARGIN;
+    }
+
     /// When this node begins to grant votes; `None` with `quorum = "none"`.
     fn votes_from(&self) -> Option<Time> {
         self.quorum.as_ref().map(Quorum::grants_from)
@@ -204,7 +216,7 @@ impl NodeState {
             .iter()
             .flat_map(|(_, member)| member.timeouts());
         timeouts
-            .chain([self.fence_closes_at])
+            .chain([self.fence_closes_at, self.other_version_until])
             .chain(self.votes_from())
             .chain(self.rebalances_from())
             .filter(|at| time < *at)
@@ -229,12 +241,8 @@ impl NodeState {
     /// Their backends can't be compared meanwhile.
     pub(crate) fn has_other_drains_than(&self, member: &Member) -> bool {
         let theirs = member.advertisement();
-        let drained = theirs
-            .extension
-            .as_ref()
-            .map(|extension| extension.drained_backends);
         theirs.config == self.settings.config
-            && drained.is_some_and(|hash| hash != self.drained_backends)
+            && theirs.extension.drained_backends != self.drained_backends
     }
 
     /// Each service with its settings, in the file's order.

@@ -52,10 +52,9 @@ impl Path {
     }
 
     /// Whether a failure counts only if another node has the port open. Otherwise a firewall may
-    /// admit only clients. At a VIP the clients show that, but an old version doesn't report those
-    /// of local programs.
-    fn needs_comparison(&self, has_old_version: bool) -> bool {
-        matches!(self.way, Way::Node { .. }) || has_old_version && self.service.is_none()
+    /// admit only clients. At a VIP the clients show that.
+    fn needs_comparison(&self) -> bool {
+        matches!(self.way, Way::Node { .. })
     }
 
     /// The id of the checked port. For a check of a node's own address the id leaves that address

@@ -210,14 +210,13 @@ impl Paths {
     pub(crate) fn evaluate(&mut self, own: OwnRole, members: &Members, now: Time) -> bool {
         let before = (self.abilities.clone(), self.findings.clone());
         self.update_abilities(own, members, now);
-        let has_old_version = members.has_old_version(now);
         for (path, entry) in self.entries.iter_mut().filter(|(_, entry)| entry.fails()) {
             let port = path.port();
             let others = members
                 .responsive(now)
                 .map(|(id, member)| (id, &member.advertisement().abilities));
             let mut nodes = others.chain([(own.me, &self.abilities)]);
-            let are_clients_seen = !path.needs_comparison(has_old_version);
+            let are_clients_seen = !path.needs_comparison();
             let is_blocked = if are_clients_seen {
                 // The clients of any node show that this check is blind. Otherwise a node that happens to
                 // get none would lose its share, and so never get one.
@@ -234,7 +233,7 @@ impl Paths {
             };
             entry.blocked = is_blocked.then_some(Outcome::Blocked { are_clients_seen });
         }
-        self.findings = self.find(has_old_version);
+        self.findings = self.find();
         (&self.abilities, &self.findings) != (&before.0, &before.1)
     }
 
@@ -294,7 +293,7 @@ impl Paths {
         self.entries.iter().filter(|_| !self.host.is_table_full)
     }
 
-    fn find(&self, has_old_version: bool) -> Findings {
+    fn find(&self) -> Findings {
         let fails_through_router = self
             .entries
             .iter()
@@ -305,9 +304,8 @@ impl Paths {
             let Some(member) = path.member() else {
                 continue;
             };
-            let is_own_address = matches!(path.way, Way::Node { .. });
-            let needs_comparison = path.needs_comparison(has_old_version);
-            if entry.fails() && !needs_comparison && failed_checks.len() < MOST_FINDINGS {
+            let is_own_address = path.needs_comparison();
+            if entry.fails() && !is_own_address && failed_checks.len() < MOST_FINDINGS {
                 failed_checks.push((member, path.port()));
             }
             // A routed VIP's ring uses a tunnel, which new clients don't need. So a failed check
@@ -319,7 +317,7 @@ impl Paths {
                 let (outcomes, closed) = by_member.entry(member).or_default();
                 outcomes.push((path.address.ip(), entry.outcome));
                 if entry.fails()
-                    && (needs_comparison || entry.blocked.is_none())
+                    && (is_own_address || entry.blocked.is_none())
                     && closed.len() < MOST_FINDINGS
                 {
                     closed.insert(path.port());

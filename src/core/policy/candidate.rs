@@ -246,7 +246,7 @@ impl Candidate {
         );
         self.update_priority(term.is_some(), context);
         self.peak_priority = self.peak_priority.max(self.priority());
-        self.update_eligibility(context);
+        self.update_eligibility(term.is_some(), context);
         self.is_move_suspended = self
             .moved_to
             .is_some_and(|destination| self.is_move_suspended(destination, context));
@@ -390,9 +390,12 @@ impl Candidate {
 
     /// Derives why this node isn't eligible, if it isn't. It uses the results of tracked services
     /// and checks from the last [`update`](Self::update).
-    pub(crate) fn update_eligibility(&mut self, context: &Context<'_>) {
+    pub(crate) fn update_eligibility(&mut self, is_holding: bool, context: &Context<'_>) {
+        // A node of another version may hold the VIP. A holder keeps it, because that node may not.
+        let awaits_other_version = !is_holding && context.now < context.node.other_version_until;
         self.ineligibility = self
             .host_ineligibility(context)
+            .or(awaits_other_version.then_some(Cause::OtherVersion))
             .or((!self.candidacy.eligible).then_some(Cause::Ineligible))
             .or(self.hold_down_at(context.now).map(|(_, cause)| cause))
             .or(self.group.has_ineligible_vip.then_some(Cause::Group));

@@ -155,14 +155,12 @@ impl<'a> Spares<'a> {
 impl Eligible<'_> {
     fn is_worse_than(self, other: Self, vip: &VipSettings) -> bool {
         let measured = |one: Self| Measured::advertised(one.node, one.vip);
-        let is_full = |one: Self| vip.has_full_port(one.node.listeners());
+        let is_full = |one: Self| vip.has_full_port(&one.node.extension.listeners);
         // No path check sees these states if the nodes have no own address of that IP version.
-        let has_unusable_port = self.node.listeners().iter().any(|(port, state)| {
+        let has_unusable_port = self.node.extension.listeners.iter().any(|(port, state)| {
             let is_unusable = *state == ListenerState::Blocked
                 || *state == ListenerState::Missing && vip.local_ports.contains(port);
-            is_unusable
-                && other.node.extension.is_some()
-                && other.node.listeners().get(port) != Some(state)
+            is_unusable && other.node.extension.listeners.get(port) != Some(state)
         });
         // Nodes with another configuration may have other services and checks.
         let is_comparable = self.node.config == other.node.config;

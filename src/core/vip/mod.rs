@@ -81,12 +81,9 @@ pub(crate) struct SavedVip {
     election: SavedElection,
     addresses: Option<Vec<IpAddr>>,
     candidate: SavedCandidate,
-    #[serde(rename = "membership")]
     ring_view: RingView,
     presence: Option<Presence>,
     confirmed_resets: Reset,
-    /// What version 0.4.0 writes and reads in place of `presence`.
-    draining_since: Option<Time>,
     released: Option<(Time, Cause)>,
 }
 
@@ -128,9 +125,6 @@ impl VipInstance {
             ring_view: self.ring_view.clone(),
             presence: Some(self.presence.clone()),
             confirmed_resets: self.resets.confirmed,
-            draining_since: self
-                .is_hidden()
-                .then(|| self.presence.leaving_since().unwrap_or(context.now)),
             released: self.released,
         }
     }
@@ -140,12 +134,7 @@ impl VipInstance {
         self.candidate.restore(saved.candidate);
         self.released = saved.released;
         self.ring_view = saved.ring_view;
-        let draining = saved.draining_since.map(Presence::draining);
-        self.presence = match saved.presence.or(draining) {
-            Some(presence) => presence,
-            None if self.is_holding() => Presence::Holding,
-            None => Presence::ABSENT,
-        };
+        self.presence = saved.presence.unwrap_or(Presence::ABSENT);
         self.resets.confirmed = saved.confirmed_resets;
         if let Some(addresses) = saved.addresses {
             self.addresses = addresses.into();
@@ -431,7 +420,7 @@ impl VipInstance {
         self.candidate.record_lost_addresses(cause, context.now);
         // Update the eligibility first. The cause of the loss, such as a link that went down, may
         // have been reported since the last decision.
-        self.candidate.update_eligibility(context);
+        self.candidate.update_eligibility(false, context);
         self.in_election(context, |election, situation| {
             election.hold_ended(cause, situation);
         });

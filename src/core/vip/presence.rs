@@ -97,14 +97,6 @@ impl Presence {
         paused_until: Time::ZERO,
     };
 
-    /// The state of a node that has stopped holding or serving at `since`.
-    pub(super) fn draining(since: Time) -> Self {
-        Self::Draining(Drain {
-            since,
-            ..Drain::default()
-        })
-    }
-
     /// The state after the kernel has refused to hide the addresses.
     pub(super) fn refused(now: Time) -> Self {
         Self::Absent {

@@ -324,7 +324,10 @@ impl RingView {
         let is_better = |other: &Other<'_>| {
             let member = members.get(other.id);
             member.is_some_and(|member| {
-                faults(other.vip.failed_checks, member.advertisement().listeners()) < own
+                faults(
+                    other.vip.failed_checks,
+                    &member.advertisement().extension.listeners,
+                ) < own
             })
         };
         let is_worse = role.is_worse || serving.iter().any(is_better);

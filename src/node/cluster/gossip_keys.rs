@@ -458,7 +458,7 @@ mod tests {
 
     #[test]
     fn a_published_override_has_the_stored_text_and_parses_to_the_same_override() {
-        let mut stored = include_str!("../../../tests/versions/0.3.0/overrides.txt").lines();
+        let mut stored = include_str!("../../../tests/versions/0.6.0/overrides.txt").lines();
         let backend = OverrideTarget::Backend {
             service: "myweb".into(),
             backend: "web1".into(),

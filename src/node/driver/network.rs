@@ -28,7 +28,7 @@ use chinthe_peers::{self as peers, Peers, Received};
 use chinthe_privileged::clock;
 use chinthe_report::telemetry::Event;
 use chinthe_wire::message;
-use chinthe_wire::seal::{Channel, Keyring, SavedEnvelope};
+use chinthe_wire::seal::{Channel, Keyring, Reject, SavedEnvelope};
 
 /// The maximum number of datagrams from peers that one round reads. It exceeds what fits into the
 /// sockets' buffers, so a round reads all that arrived before it, but a flood can't keep it
@@ -186,12 +186,11 @@ impl Network {
                     forwarding.deliver(from, message);
                 }
                 Some(Received::Gossip(datagram, from)) => self.gossip.receive(datagram, from),
+                Some(Received::OtherVersion(channel, from)) => {
+                    report.report_rejected(channel, Reject::Version, Some(from));
+                    inputs.push(Input::OtherVersion);
+                }
                 Some(Received::Rejected(channel, reason, from)) => {
-                    // Don't report a rejected beacon as a problem, because another cluster may send
-                    // beacons on the same network.
-                    if channel != Channel::Beacon {
-                        report.incidents.record_rejected(from, reason, clock::now());
-                    }
                     report.report_rejected(channel, reason, Some(from));
                 }
             }

@@ -26,6 +26,7 @@ use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_proxy::Forwarded;
 use chinthe_report::admin::Reloaded;
 use chinthe_report::telemetry::{Event, VERSION};
+use chinthe_wire::message;
 
 /// The state that the old daemon passes to the new one in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
@@ -96,6 +97,7 @@ fn start_thread(
     driver.services.forwarding.copy_sockets(&mut sockets)?;
     driver.services.old_daemons.copy_links(&mut sockets)?;
     let predecessor = Predecessor {
+        message_version: message::VERSION,
         node: driver.node.identity.name.clone(),
         node_port: driver
             .node
@@ -272,6 +274,7 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
     } = inheritance;
     let state: State = loop {
         link.send(&Message::Ready {
+            message_version: message::VERSION,
             version: VERSION.into(),
             config: driver.node.digest.clone(),
         })?;

@@ -278,6 +278,7 @@ impl Explainer<'_> {
             Cause::Drain => {
                 format!("an operator drains it; `chinthe ready --node {}` ends that", view.name)
             }
+            Cause::OtherVersion => "a node with an incompatible version of chinthe runs, and may hold the VIP".to_owned(),
             Cause::Shutdown => "it is stopping".to_owned(),
             Cause::Group => "it can't hold another VIP of the same `group`".to_owned(),
             // These causes only explain transitions. No node advertises one of them as the reason

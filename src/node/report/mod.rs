@@ -248,6 +248,12 @@ impl Reporter {
         reason: seal::Reject,
         from: Option<SocketAddr>,
     ) {
+        // A rejected beacon is no problem, because another cluster may use the same network.
+        if let Some(from) = from
+            && channel != seal::Channel::Beacon
+        {
+            self.incidents.record_rejected(from, reason, clock::now());
+        }
         let labels = [metric_label(channel), reason.as_str()];
         self.metrics
             .counters

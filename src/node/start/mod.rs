@@ -98,6 +98,9 @@ fn run_daemon(
     let mut inherited = inherited
         .map_err(|error| upgrade::failure(&error))?
         .unwrap_or_default();
+    if let Some(old) = &inherited.predecessor {
+        upgrade::check_compatible(old.message_version)?;
+    }
     let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
     let config = &valid.node.config;
     let files = valid.files;

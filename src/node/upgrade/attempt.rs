@@ -162,13 +162,23 @@ impl NewDaemon {
         };
         thread::Builder::new().name("upgrade".into()).spawn(|| {
             match start().map_err(|error| failure(&error))? {
-                (Message::Ready { version, config }, link) => Ok(Self {
+                (
+                    Message::Ready {
+                        version,
+                        config,
+                        message_version,
+                    },
                     link,
-                    version,
-                    config,
-                    next_offer: FIRST_OFFER,
-                    is_late: false,
-                }),
+                ) => {
+                    super::check_compatible(message_version)?;
+                    Ok(Self {
+                        link,
+                        version,
+                        config,
+                        next_offer: FIRST_OFFER,
+                        is_late: false,
+                    })
+                }
                 (Message::Failed { report }, _) => Err(report),
                 _ => Err(failure(&io::ErrorKind::InvalidData.into()).into()),
             }

@@ -19,6 +19,9 @@ use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 /// What a new daemon has to know about the old one before it reads the configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Predecessor {
+    /// The version of the old daemon's messages between nodes.
+    #[serde(default)]
+    pub(crate) message_version: u8,
     /// The name of the running node.
     pub(crate) node: String,
     /// The old daemon's `admin.node_port`. No socket is passed on for it if the old daemon could
@@ -38,6 +41,8 @@ pub(crate) enum Message {
     Ready {
         version: String,
         config: String,
+        #[serde(default)]
+        message_version: u8,
     },
     /// The new daemon can't start. The report has the lines for the operator: `error: …` and `hint:
     /// …`.
@@ -61,7 +66,7 @@ pub(crate) enum Message {
     /// backends are down or replaced.
     Close(Vec<(ServiceId, SocketAddr)>),
     /// For an old daemon: close the connections of these backends, although another backend at the
-    /// same address keeps its own. Version 0.4.0 ignores this message.
+    /// same address keeps its own.
     CloseEndpoints(Vec<(ServiceId, EndpointId)>),
     /// For an old daemon: the backend addresses of each service that are neither down nor removed.
     Alive(Vec<(ServiceId, Vec<SocketAddr>)>),

@@ -58,3 +58,15 @@ pub(crate) fn failure(error: &io::Error) -> Failure {
         "the old daemon continues; its log may show more",
     )
 }
+
+/// Refuses an upgrade if the other daemon's messages between nodes have another version. The node
+/// would lose its contact with the cluster.
+pub(crate) fn check_compatible(message_version: u8) -> Result<(), Failure> {
+    if message_version == chinthe_wire::message::VERSION {
+        return Ok(());
+    }
+    Err(Failure::new(
+        "the installed version of chinthe can't take over from the running one, because their messages between nodes are incompatible",
+        "the old daemon continues to serve. Install the same version on all nodes, then run `systemctl restart chinthe` on each one, the holders of VIPs last",
+    ))
+}

@@ -302,7 +302,7 @@ impl Problem {
                     ),
                     Mismatch::Version => (
                         "its version of chinthe is incompatible",
-                        "install the same version on both nodes",
+                        "this node takes no VIP while the other version runs; install the same version on all nodes, and restart them as the changelog describes",
                     ),
                     Mismatch::Secret => (
                         "it has another secret",

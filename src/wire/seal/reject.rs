@@ -8,7 +8,7 @@ use strum::{IntoStaticStr, VariantArray};
 pub enum Reject {
     /// Too short for an envelope.
     Short,
-    /// The envelope has another version.
+    /// The envelope or its message has another version.
     Version,
     /// The datagram belongs to another channel.
     Channel,

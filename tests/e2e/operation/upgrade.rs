@@ -8,19 +8,17 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, LabError, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, Sessions, TARGET};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::operation::reload_vips::with_second_vip;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::problems::await_none;
+use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::reload::{answers, change, digest, file, ready, term, with};
-use crate::support::scene::{
-    self, CHINTHE, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, backend,
-};
+use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -39,9 +37,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash).long(),
     test_fn!(events_continue_through_two_upgrades).long(),
     test_fn!(a_long_interval_keeps_vip_and_connections).long(),
-    test_fn!(the_previous_release_works_beside_this_one_and_upgrades_to_it).long(),
-    test_fn!(a_cluster_of_the_previous_release_is_upgraded_node_by_node).long(),
-    test_fn!(forwarded_connections_continue_through_an_upgrade_from_the_previous_release).long(),
+    test_fn!(the_previous_release_serves_until_all_its_nodes_are_restarted).long(),
 ];
 
 /// Runs a command of this version on a node. Returns its output, or its error message.
@@ -506,80 +502,45 @@ fn previous_release() -> Option<OsString> {
     previous
 }
 
-fn a_cluster_of_the_previous_release_is_upgraded_node_by_node(sandbox: Sandbox) -> Outcome {
-    upgrade_node_by_node(sandbox, ConfigSource::Proxied)
-}
-
-fn forwarded_connections_continue_through_an_upgrade_from_the_previous_release(
-    sandbox: Sandbox,
-) -> Outcome {
-    upgrade_node_by_node(sandbox, ConfigSource::Kernel)
-}
-
-/// Follows `config/guide/upgrading.md`. The holder has a backup of each version during its upgrade.
-fn upgrade_node_by_node(sandbox: Sandbox, config: ConfigSource) -> Outcome {
-    const NODES: [&str; 3] = ["ha2", "ha1", "ha3"];
-    let Some(previous) = previous_release() else {
-        return Ok(());
-    };
-    install(previous)?;
-    let cluster = scene::default_cluster(sandbox).program(INSTALLED);
-    let scene = Scene::of(cluster.nodes(NODES.len()).config(config))?;
-    ready(&scene)?;
-    await_none(&scene.lab, &NODES)?;
-    let ha1 = scene.node("ha1")?;
-    let term = term(ha1)?;
-    let began = Instant::now();
-    let sessions = scene.lab.sessions(20)?;
-    install(CHINTHE)?;
-    for (already_upgraded, name) in NODES.into_iter().enumerate() {
-        assert_eq!(count_upgraded_members(ha1)?, already_upgraded);
-        upgrade(scene.node(name)?)?;
-        scene.lab.wait_for("the new version", WAIT_TIMEOUT, || {
-            count_upgraded_members(ha1).is_ok_and(|count| count > already_upgraded)
-        })?;
-        await_none(&scene.lab, &NODES)?;
-    }
-    assert_untouched(&scene, began, term)?;
-    assert_all_survive(sessions);
-    scene.moves_to("ha2", |_| ha1.power_off())?;
-    scene.assert_one_answerer();
-    Ok(())
-}
-
-/// The number of members that have this version in the status of `node`.
-fn count_upgraded_members(node: &Node) -> Result<usize, LabError> {
-    let status = node.status()?;
-    let members = status["members"].as_array().into_iter().flatten();
-    let upgraded = members.filter(|member| member["version"] == env!("CARGO_PKG_VERSION"));
-    Ok(upgraded.count())
-}
-
-fn the_previous_release_works_beside_this_one_and_upgrades_to_it(sandbox: Sandbox) -> Outcome {
+/// Follows the steps of the changelog.
+fn the_previous_release_serves_until_all_its_nodes_are_restarted(sandbox: Sandbox) -> Outcome {
     let Some(previous) = previous_release() else {
         return Ok(());
     };
     install(&previous)?;
-    let scene = Scene::of(scene::default_cluster(sandbox).program(INSTALLED))?;
+    // Without probes, only the unreadable messages show that the VIP may have a holder.
+    let text = with(DEFAULT_CONFIG, "[[vip]]\n", "[[vip]]\nprobe = 'none'\n");
+    let cluster = scene::default_cluster(sandbox).program(INSTALLED);
+    let scene = Scene::of(cluster.config(ConfigSource::Text(text)))?;
+    ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
+    let began = Instant::now();
+    let first_term = term(ha1)?;
     install(CHINTHE)?;
+    let refusal = run(ha1, &["upgrade"]).expect_err("the versions are incompatible");
+    assert!(refusal.contains("systemctl restart chinthe"), "{refusal}");
+    assert_untouched(&scene, began, first_term)?;
+
     ha2.terminate()?;
     ha2.start()?;
+    await_problem(&scene.lab, "ha2", "peer_refused", &["`ha1`", "version"])?;
+    await_problem(
+        &scene.lab,
+        "ha2",
+        "vip_without_holder",
+        &["incompatible version"],
+    )?;
+    assert!(scene::has_vip(ha1.machine()) && !scene::has_vip(ha2.machine()));
+
+    scene.moves_to("ha2", |_| ha1.terminate())?;
+    ha1.start()?;
     scene.await_home()?;
-    // Each version hands over because of an override from the other one.
-    run(ha2, &["drain", "--node", "ha1"])?;
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
-    run(ha1, &["ready", "--node", "ha1"])?;
-    run(ha1, &["move", "vi_1", "ha1"])?;
-    scene.await_home()?;
-    answers(&scene, Instant::now() + FAILOVER * 2, 1)?;
-    let began = Instant::now();
-    let term = term(ha1)?;
-    run(ha1, &["upgrade", "--if-new"])?;
-    assert_untouched(&scene, began, term)?;
-    scene.moves_to("ha2", |_| ha1.power_off())?;
+    await_none(&scene.lab, &["ha1", "ha2"])?;
     scene.assert_one_answerer();
+
+    install(&previous)?;
+    run(ha1, &["upgrade"]).expect_err("a downgrade is refused, too");
     Ok(())
 }
 
