@@ -17,6 +17,7 @@ pub mod arp;
 pub mod message;
 pub mod ndp;
 pub mod proxy_header;
+pub mod renewal;
 pub mod spread_check;
 pub mod tcp;
 pub mod vrrp;

@@ -35,6 +35,9 @@ pub const SLOWEST: Timing = Timing {
 
 /// The guard renews leases and firewall rules at this interval.
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
+/// A firewall rule counts as renewed if it lacks at most this much of its lifetime. A busy kernel
+/// may not have processed the latest renewal yet, so this is more than [`LEASE_RENEWAL`].
+pub const RULE_RENEWAL_TOLERANCE: Duration = Duration::from_millis(1200);
 /// A holder renews its holds at least this often.
 pub const HOLD_RENEWAL: Duration = Duration::from_millis(400);
 /// How much longer than a hold the fence (the packet filter that silences a hung node) stays open.
@@ -201,7 +204,8 @@ impl Timing {
             renewal + hold <= lease && renewal + self.hold_with_lost_guard().as_micros() <= lease
         );
         // The firewall rules that silence an address last for as long as the kernel can have it.
-        assert!(renewal + self.longest_lease().as_micros() < self.rule_lifetime().as_micros());
+        let rules = self.rule_lifetime().as_micros() - RULE_RENEWAL_TOLERANCE.as_micros();
+        assert!(renewal + self.longest_lease().as_micros() < rules);
         // A beacon may open the fence only while the grants last, so a fresh grant has to outlast
         // the fence.
         assert!(fence < grant_for_holder(self.grant()).as_micros());

@@ -39,7 +39,7 @@ impl Attributes {
         // No payload is longer than 64 KiB. If one were, the kernel would refuse the attribute for
         // its wrong length.
         let length = u16::try_from(payload.len() + 4).unwrap_or(u16::MAX);
-        // Reserve room for a few more attributes, to avoid reallocations: each renewal of the fence
+        // Reserve room for a few more attributes, to avoid reallocations: a change of the fence
         // builds several attributes for every VIP.
         self.0
             .reserve(payload.len() + if self.0.is_empty() { 48 } else { 4 });

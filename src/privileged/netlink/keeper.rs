@@ -11,6 +11,7 @@ use std::sync::Arc;
 use rustix::net::netlink::NETFILTER;
 
 use super::nf_tables::{Batch, TableName, encode_together, read_changes, watch_changes};
+use super::renewal::Renewer;
 use super::requests::{PendingReply, Requests};
 use super::{Reply, adopt_socket, request};
 use chinthe_core::guard::Part;
@@ -36,6 +37,7 @@ struct Desired {
 /// Writes tables in the order of the calls. Only [`wait`](Self::wait) waits for the kernel.
 pub(crate) struct Keeper {
     pub(crate) requests: Requests,
+    pub(crate) renewer: Renewer,
     /// The kernel's events of changed rules. `None` if it has no `nf_tables`.
     pub(crate) changes: Option<OwnedFd>,
     spare_owner: Option<Arc<OwnedFd>>,
@@ -46,6 +48,7 @@ impl Keeper {
     /// Opens the connection to the kernel. Nothing is changed yet.
     pub(crate) fn open() -> Self {
         Self {
+            renewer: Renewer::open(),
             requests: Requests::start("tables", Some(NETFILTER)),
             changes: watch_changes().ok(),
             spare_owner: None,
@@ -85,14 +88,32 @@ impl Keeper {
         }
     }
 
-    /// Writes the elements of a part's tables again, so that they don't expire.
+    /// Renews the lifetime of a part's tables, if possible without a transaction.
     pub(crate) fn renew(&mut self, part: Part) {
         for group in [Group::Main(part), Group::Spare(part)] {
-            if let Some(desired) = self.groups.get(&group)
+            let owner = self.owner_of(group);
+            if let Some(desired) = self.groups.get_mut(&group)
                 && desired.refusal.is_none()
+                && desired.tables.iter().any(|table| table.lifetime.is_some())
             {
-                self.write(group, &Arc::clone(&desired.tables));
+                let tables = Arc::clone(&desired.tables);
+                let renewer = self.renewer.clone();
+                desired.reply = Some(self.requests.run(move |own| {
+                    if tables.iter().all(|table| renewer.renew_table(own, table)) {
+                        return Ok(Reply::default());
+                    }
+                    let elements: Vec<_> = tables.iter().filter_map(Batch::renewal).collect();
+                    apply(owner.as_deref().unwrap_or(own), &elements, &tables)
+                }));
             }
+        }
+    }
+
+    /// The socket that has to write a group's tables; `None` if any socket can.
+    fn owner_of(&self, group: Group) -> Option<Arc<OwnedFd>> {
+        match group {
+            Group::Main(_) => None,
+            Group::Spare(_) => self.spare_owner.clone(),
         }
     }
 
@@ -168,11 +189,8 @@ impl Keeper {
     /// Sends what turns the `installed` tables into the desired ones. `installed` is empty if the
     /// kernel's state is unknown.
     fn write(&mut self, group: Group, installed: &[Batch]) {
+        let owner = self.owner_of(group);
         let desired = self.groups.entry(group).or_default();
-        let owner = self
-            .spare_owner
-            .clone()
-            .filter(|_| matches!(group, Group::Spare(_)));
         let mut changes = Vec::new();
         let mut leftovers = Vec::new();
         for (position, table) in desired.tables.iter().enumerate() {

@@ -10,6 +10,7 @@ pub(crate) mod drops;
 pub(crate) mod forward_rules;
 pub(crate) mod keeper;
 pub(crate) mod nf_tables;
+pub(crate) mod renewal;
 pub(crate) mod requests;
 pub(crate) mod rule;
 pub(crate) mod uapi;

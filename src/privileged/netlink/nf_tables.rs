@@ -47,7 +47,7 @@ const NFT_SET_ANONYMOUS_CONSTANT: u32 = 0x3;
 /// The flag of a set that is a map: its elements have a value.
 const NFT_SET_MAP: u32 = 0x8;
 /// The flag of a set whose elements expire.
-pub(crate) const NFT_SET_TIMEOUT: u32 = 0x10;
+const NFT_SET_TIMEOUT: u32 = 0x10;
 /// The flag of a set to which rules add elements.
 const NFT_SET_EVAL: u32 = 0x20;
 /// The name template for an anonymous map. The kernel fills in a number.
@@ -77,6 +77,8 @@ pub(crate) const FORWARD: u32 = 2;
 pub(crate) const OUTPUT: u32 = 3;
 /// The netfilter hook for outgoing IP packets after the route lookup.
 pub(crate) const POSTROUTING: u32 = 4;
+/// The netfilter hook for ARP packets to this machine.
+pub(super) const ARP_INPUT: u32 = 0;
 /// The hooks of the family `netdev`.
 pub(crate) const INGRESS: u32 = 0;
 pub(crate) const EGRESS: u32 = 1;
@@ -148,6 +150,13 @@ impl TableName {
         }
     }
 
+    /// Identifies the table in the packets that update its sets: FNV-1a of family and name.
+    pub(crate) fn id(&self, family: Family) -> [u8; 4] {
+        let bytes = std::iter::once(family as u8).chain(self.text.bytes());
+        let step = |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+        bytes.fold(0x811c_9dc5, step).to_be_bytes()
+    }
+
     /// The name of another table of the same daemon.
     pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
         Self::new(&format!("{}_{suffix}", self.text))
@@ -207,6 +216,10 @@ pub(crate) struct Batch {
     sets: u32,
     /// Rules that the [keeper](super::keeper) adds afterwards, and that old kernels may refuse.
     pub(crate) optional: Vec<Batch>,
+    /// How long the table applies without a renewal; `None` if it needs none.
+    pub(super) lifetime: Option<Duration>,
+    /// The rule with which each further base chain begins.
+    pub(super) first_rule: Option<Rule>,
 }
 
 impl Batch {
@@ -217,6 +230,8 @@ impl Batch {
             changes: Vec::new(),
             sets: 0,
             optional: Vec::new(),
+            lifetime: None,
+            first_rule: None,
         }
     }
 
@@ -317,6 +332,9 @@ impl Batch {
             .nested(NFTA_CHAIN_HOOK, hook)
             .name(NFTA_CHAIN_TYPE, kind);
         self.add(Operation::AddChain, &chain);
+        if let Some(rule) = self.first_rule.clone() {
+            self.add_rule(name, &rule);
+        }
     }
 
     /// Adds a base chain of the kind `filter`.
@@ -335,14 +353,8 @@ impl Batch {
 
     /// Adds a set, or a map if its elements have a value. Key and value are given by type and
     /// length. An existing one is emptied.
-    pub(crate) fn add_set(
-        &mut self,
-        name: &str,
-        flags: u32,
-        key: (u32, u32),
-        value: Option<(u32, u32)>,
-    ) {
-        let set = set(name, flags, key, value).number(NFTA_SET_ID, self.next_set_number());
+    pub(crate) fn add_set(&mut self, name: &str, key: (u32, u32), value: Option<(u32, u32)>) {
+        let set = set(name, 0, key, value).number(NFTA_SET_ID, self.next_set_number());
         self.add(Operation::AddSet, &set);
         self.empty_set(name);
     }
@@ -370,22 +382,8 @@ impl Batch {
         key: (u32, u32),
         elements: impl Iterator<Item = Attributes>,
     ) {
-        self.add_set(name, 0, key, None);
+        self.add_set(name, key, None);
         self.add_elements(name, elements);
-    }
-
-    /// Adds a set or a map whose elements expire after `lifetime`. If it exists, its elements are
-    /// replaced.
-    pub(crate) fn add_expiring_set(
-        &mut self,
-        name: &str,
-        key: (u32, u32),
-        value: Option<(u32, u32)>,
-        elements: impl Iterator<Item = Attributes>,
-        lifetime: Duration,
-    ) {
-        self.add_set(name, NFT_SET_TIMEOUT, key, value);
-        self.add_expiring_elements(name, elements, lifetime);
     }
 
     /// Adds elements that expire to an existing set.
@@ -599,6 +597,15 @@ pub(crate) fn element(key: &[u8]) -> Attributes {
     Attributes::new().nested(NFTA_SET_ELEM_KEY, &value(key))
 }
 
+/// A set element for a number that expires after `lifetime`.
+pub(crate) fn timed(number: u32, lifetime: Duration) -> Attributes {
+    // Use at least 1 ms: with a timeout of zero, the kernel would keep the element forever.
+    element(&number.to_ne_bytes()).duration(
+        NFTA_SET_ELEM_TIMEOUT,
+        lifetime.max(Duration::from_millis(1)),
+    )
+}
+
 /// An element of a map.
 pub(crate) fn pair(key: &[u8], data: &[u8]) -> Attributes {
     element(key).nested(NFTA_SET_ELEM_DATA, &value(data))
@@ -643,14 +650,25 @@ fn dump(kind: u16, family: u8, what: &Attributes) -> Vec<u8> {
 
 /// The keys in a part of the answer to [`dump_elements`].
 pub(crate) fn keys(reply: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let elements = attributes(
-        reply.get(NETFILTER_HEADER..).unwrap_or_default(),
-        NFTA_SET_ELEM_LIST_ELEMENTS,
-    );
-    let elements = elements.flat_map(|elements| attributes(elements, NFTA_LIST_ELEM));
-    elements
-        .flat_map(|element| attributes(element, NFTA_SET_ELEM_KEY))
-        .flat_map(|key| attributes(key, NFTA_DATA_VALUE))
+    elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(key)
+}
+
+/// The keys in a part of the answer to [`dump_elements`], each with the time until it expires.
+pub(super) fn expirations(reply: &[u8]) -> impl Iterator<Item = (&[u8], Duration)> {
+    elements(reply.get(NETFILTER_HEADER..).unwrap_or_default()).filter_map(|element| {
+        let expiration = attributes(element, NFTA_SET_ELEM_EXPIRATION).next()?;
+        let milliseconds = u64::from_be_bytes(*expiration.first_chunk()?);
+        Some((key(element)?, Duration::from_millis(milliseconds)))
+    })
+}
+
+fn elements(set: &[u8]) -> impl Iterator<Item = &[u8]> {
+    attributes(set, NFTA_SET_ELEM_LIST_ELEMENTS).flat_map(|list| attributes(list, NFTA_LIST_ELEM))
+}
+
+fn key(element: &[u8]) -> Option<&[u8]> {
+    let key = attributes(element, NFTA_SET_ELEM_KEY).next()?;
+    attributes(key, NFTA_DATA_VALUE).next()
 }
 
 /// Opens a socket for the kernel's events of changes.

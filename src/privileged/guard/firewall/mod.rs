@@ -55,7 +55,12 @@ impl Firewall {
         let table = TableName::of_instance(config.instance);
         Self {
             reporter,
-            fence: Fence::open(config.timing, table.clone(), now()),
+            fence: Fence::open(
+                config.timing,
+                table.clone(),
+                tables.keeper.renewer.clone(),
+                now(),
+            ),
             served_ports: config.served_ports.clone(),
             last_fence_report: None,
             ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),

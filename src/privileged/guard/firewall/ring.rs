@@ -70,7 +70,7 @@
 //! tables are *reduced*: they only hide the addresses, and hold those resets back.
 //!
 //! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has
-//! the same rules. If the guard dies, their elements expire after some seconds.
+//! the same rules. If the guard dies, they stop applying after some seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -85,6 +85,7 @@ use crate::netlink::nf_tables::{
     Batch, Family, INPUT, OUTPUT, Operation, POSTROUTING, PREROUTING, TYPE_INTERFACE_NAME,
     TYPE_MAC, TYPE_PROTOCOL, TableName, dump_elements, element, encode_together, keys, pair,
 };
+use crate::netlink::renewal::limit_lifetime;
 use crate::netlink::requests::PendingReply;
 use crate::netlink::rule::{Ct, Header, Meta, Rule, SOURCE_PORT, interface_name};
 use crate::netlink::{Attributes, Version, octets};
@@ -246,15 +247,15 @@ impl RingTables {
         let rings = self.rings(family);
         let comment = "the ring: packets of a VIP's connections go on to the node that has them";
         let mut batch = Batch::rewrite(family, name, comment);
+        limit_lifetime(&mut batch, lifetime);
         add_sets(
             &mut batch,
             version,
             &self.addresses_in(family).collect::<Vec<_>>(),
             &rings,
-            lifetime,
         );
         let macs = self.own_macs.iter().map(|mac| element(&mac.0));
-        batch.add_expiring_set("own_macs", (TYPE_MAC, 6), None, macs, lifetime);
+        batch.add_fixed_set("own_macs", (TYPE_MAC, 6), macs);
         add_silencing(&mut batch, version);
         if !self.is_reduced {
             add_closed_ports(&mut batch, version, &self.served_ports);
@@ -355,11 +356,10 @@ impl RingRules {
         true
     }
 
-    /// Renews the expiring elements of the ring's tables, and updates the rules to `tables`. Does
+    /// Renews the lifetime of the ring's tables, and updates the rules to `tables`. Does
     /// not wait for the kernel.
     pub(crate) fn renew(&mut self, tables: RingTables, keeper: &mut Keeper) {
         for family in [Family::Ipv4, Family::Ipv6] {
-            // Dump the sets `copied` and `sent` first, because the renewal empties them.
             if tables
                 .addresses_in(family)
                 .any(|address| address.ring.next.is_some())
@@ -405,13 +405,15 @@ fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batc
         table,
         "hides a VIP that this node has without holding it",
     );
+    limit_lifetime(&mut batch, lifetime);
     let address = Version::IPV4.address;
     let vips = draining.iter().map(|(vip, _)| element(&vip.octets()));
-    batch.add_expiring_set("draining", address, None, vips, lifetime);
+    batch.add_fixed_set("draining", address, vips);
     let senders = draining
         .iter()
         .map(|(vip, sender)| pair(&vip.octets(), &sender.octets()));
-    batch.add_expiring_set("senders", address, Some(address), senders, lifetime);
+    batch.add_set("senders", address, Some(address));
+    batch.add_elements("senders", senders);
     batch.add_filter_chain(
         "output",
         ARP_OUTPUT,
@@ -886,13 +888,7 @@ fn add_path_checks(batch: &mut Batch, version: Version) {
     }
 }
 
-fn add_sets(
-    batch: &mut Batch,
-    version: Version,
-    addresses: &[&RingAddress],
-    rings: &Rings,
-    lifetime: Duration,
-) {
+fn add_sets(batch: &mut Batch, version: Version, addresses: &[&RingAddress], rings: &Rings) {
     let mut add = |name, has: fn(&RingAddress) -> bool| {
         let vips = version.elements(
             addresses
@@ -900,7 +896,7 @@ fn add_sets(
                 .filter(|address| has(address))
                 .map(|address| address.vip),
         );
-        batch.add_expiring_set(name, version.address, None, vips, lifetime);
+        batch.add_fixed_set(name, version.address, vips);
     };
     add("moved", |_| true);
     add("passed_on", |address| address.ring.next.is_some());
@@ -916,19 +912,13 @@ fn add_sets(
     let places = addresses
         .iter()
         .map(|address| element(&[&octets(address.vip)[..], &address.interface_name].concat()));
-    batch.add_expiring_set("places", place, None, places, lifetime);
+    batch.add_fixed_set("places", place, places);
     for set in ["sent", "copied"] {
         batch.add_dynamic_set(set, version.address, None);
     }
     for (number, addresses) in rings.values().enumerate() {
         let vips = version.elements(addresses.iter().map(|(vip, _)| *vip));
-        batch.add_expiring_set(
-            &format!("ring{number}"),
-            version.address,
-            None,
-            vips,
-            lifetime,
-        );
+        batch.add_fixed_set(&format!("ring{number}"), version.address, vips);
     }
 }
 

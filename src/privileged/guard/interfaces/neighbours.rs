@@ -8,12 +8,13 @@ use std::task::{Context, Poll};
 
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SocketAddrAny, recvfrom};
-use socket2::{Domain, SockAddr, SockFilter, Socket, Type};
+use socket2::{Domain, SockFilter, Socket, Type};
 use tokio::io::unix::AsyncFd;
 
 use super::filter::{self, MAX_PACKET};
 use crate::launcher::channel::async_socket;
 use crate::netlink::Version;
+use crate::netlink::renewal::link_address;
 use chinthe_core::Mac;
 use chinthe_wire::{AddressUse, arp, ndp, spread_check};
 
@@ -300,23 +301,4 @@ fn sender_mac(sender: &SocketAddrAny) -> Mac {
     // SAFETY: the kernel has written a `sockaddr_ll`, as the length shows.
     let address = unsafe { sender.as_ptr().cast::<libc::sockaddr_ll>().read_unaligned() };
     Mac(std::array::from_fn(|byte| address.sll_addr[byte]))
-}
-
-#[allow(unsafe_code)]
-fn link_address(interface: u32, ethertype: u16, mac: Mac) -> io::Result<SockAddr> {
-    // SAFETY: `sockaddr_ll` fits into the storage, which is zeroed, and `length` is set to its
-    // size.
-    let ((), address) = unsafe {
-        SockAddr::try_init(|storage, length| {
-            let address = &mut *storage.cast::<libc::sockaddr_ll>();
-            address.sll_family = libc::AF_PACKET as u16;
-            address.sll_protocol = ethertype.to_be();
-            address.sll_ifindex = interface.cast_signed();
-            address.sll_halen = 6;
-            address.sll_addr[..6].copy_from_slice(&mac.0);
-            *length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-            Ok(())
-        })?
-    };
-    Ok(address)
 }

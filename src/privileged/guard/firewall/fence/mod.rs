@@ -27,6 +27,8 @@ use chinthe_core::guard::count_recent;
 use chinthe_core::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
+use crate::netlink::renewal::Renewer;
+use crate::netlink::request;
 use crate::netlink::requests::{PendingReply, Requests};
 
 pub(crate) use self::table::{FencedVip, Table};
@@ -49,6 +51,7 @@ pub(crate) struct Fence {
     /// When the guard installs the fence, for the first time or again.
     install_at: Option<Time>,
     requests: Requests,
+    renewer: Renewer,
     /// The interfaces that the fence is installed on, by index.
     interfaces: BTreeMap<u32, String>,
     /// When other programs removed the fence.
@@ -65,7 +68,7 @@ pub(crate) struct Fence {
 
 impl Fence {
     /// Opens the connection to the kernel. Nothing is changed yet.
-    pub(crate) fn open(timing: Timing, name: TableName, now: Time) -> Self {
+    pub(crate) fn open(timing: Timing, name: TableName, renewer: Renewer, now: Time) -> Self {
         let requests = Requests::start("fence", Some(NETFILTER));
         let unreachable = requests
             .error()
@@ -75,6 +78,7 @@ impl Fence {
             install_at: unreachable.is_none().then_some(now),
             missing: unreachable.or(Some("not installed yet".into())),
             requests,
+            renewer,
             interfaces: BTreeMap::new(),
             removals: Vec::new(),
             check: None,
@@ -168,8 +172,15 @@ impl Fence {
         }
         if now.since(self.renewed_at) >= table::HELD_RENEWAL {
             self.renewed_at = now;
-            self.requests
-                .send(self.table.renew(&numbers(&vips)).encode());
+            let table = self.table.clone();
+            let renewer = self.renewer.clone();
+            let held = numbers(&vips);
+            self.requests.run(move |kernel| {
+                if !renewer.renew(kernel, &table.held(), &held) {
+                    request(kernel, &table.renew(&held).encode())?;
+                }
+                Ok(())
+            });
         }
         self.check = Some((vips, self.requests.send(self.table.dump_open())));
     }

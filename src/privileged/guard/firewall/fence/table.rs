@@ -29,9 +29,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::netlink::nf_tables::{
-    self, Batch, EGRESS, Family, INGRESS, Key, NFT_SET_TIMEOUT, TYPE_MARK, TableName, VERDICTS,
-    devices, element, jump_for,
+    self, Batch, EGRESS, Family, INGRESS, Key, TYPE_MARK, TableName, VERDICTS, devices, element,
+    jump_for, timed,
 };
+use crate::netlink::renewal::{RenewableSet, add_renewable_set};
 use crate::netlink::rule::{Header, Meta, Rule};
 use crate::netlink::uapi::*;
 use crate::netlink::{Attributes, Version, octets};
@@ -52,9 +53,10 @@ const MAX_INTERFACES: usize = 250;
 const EXTENSION: u32 = 1 << 31;
 
 /// The shortest time between two renewals of the set `held`. The lifetime of its elements includes
-/// this time, so they still outlast the addresses. Renewals are rare because they are expensive
-/// with many VIPs: the kernel allocates a notification for each changed element.
-pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(1250);
+/// this time, so they still outlast the addresses. Renewals are rare because each VIP needs a
+/// packet of its own. But every second lease renewal has one, so that a delayed packet stays within
+/// `RULE_RENEWAL_TOLERANCE`.
+pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(900);
 
 const ETHERTYPE_ARP: [u8; 2] = [0x08, 0x06];
 const UDP_HEADER: usize = 8;
@@ -94,9 +96,9 @@ impl Table {
             "the fence: blocks a held VIP if chinthe hangs, to prevent split brain",
         );
         for version in Version::ALL {
-            batch.add_set(&version.named("vips"), 0, version.address, Some(VERDICTS));
+            batch.add_set(&version.named("vips"), version.address, Some(VERDICTS));
         }
-        batch.add_set("held", NFT_SET_TIMEOUT, (TYPE_MARK, 4), None);
+        add_renewable_set(&mut batch, "held", self.held().lifetime);
         batch.add_dynamic_set("open", (TYPE_MARK, 4), None);
         batch.add_chain(
             "beacons",
@@ -170,6 +172,15 @@ impl Table {
         batch
     }
 
+    pub(super) fn held(&self) -> RenewableSet<'_> {
+        RenewableSet {
+            family: FAMILY,
+            table: &self.name,
+            name: "held",
+            lifetime: self.timing.rule_lifetime() + HELD_RENEWAL,
+        }
+    }
+
     /// Removes the table, whether it exists or not.
     pub(super) fn remove(&self) -> Batch {
         Batch::removal(FAMILY, &self.name)
@@ -209,7 +220,7 @@ impl Table {
     fn add_open(&self, batch: &mut Batch, vips: &[(u32, Duration)]) {
         let held = vips
             .iter()
-            .map(|(vip, _)| timed(*vip, self.timing.rule_lifetime() + HELD_RENEWAL));
+            .map(|(vip, _)| timed(*vip, self.held().lifetime));
         batch.add_elements("held", held);
         // Set the element's timeout to at least a beacon's time, and only its expiration to `time`.
         // A beacon changes only the expiration, and nft can't load a saved ruleset in which that
@@ -234,7 +245,7 @@ impl Table {
         batch
     }
 
-    /// Renews these VIPs in the set `held`, without changing whether their fence is open.
+    /// Writes these VIPs into the set `held` again, without changing whether their fence is open.
     pub(super) fn renew(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "held", vips);
@@ -386,13 +397,4 @@ fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Ru
         .in_set("held")
         .load_key(vip)
         .renew_in("open", timeout)
-}
-
-/// A set element for a VIP's number that expires after `lifetime`.
-fn timed(vip: u32, lifetime: Duration) -> Attributes {
-    // Use at least 1 ms: with a timeout of zero, the kernel would keep the element forever.
-    element(&vip.to_ne_bytes()).duration(
-        NFTA_SET_ELEM_TIMEOUT,
-        lifetime.max(Duration::from_millis(1)),
-    )
 }

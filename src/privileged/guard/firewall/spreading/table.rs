@@ -12,8 +12,7 @@
 //!
 //! The rules also send the datagrams of the [`spread_check`] back, and record those that come back.
 //! Each VIP needs that check, because a planned move relies on it.
-//! They apply only to the addresses in the sets `vips4` and `vips6`, whose elements expire if the
-//! guard dies.
+//! If the guard dies, the rules stop applying after some seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,6 +22,7 @@ use crate::guard::firewall::ring::{TTL_RANGE, first_ttl};
 use crate::netlink::nf_tables::{
     Batch, Family, INGRESS, Key, TYPE_MAC, TableName, dump_elements, element, pair,
 };
+use crate::netlink::renewal::limit_lifetime;
 use crate::netlink::rule::{Header, Meta, Rule, SOURCE_PORT};
 use crate::netlink::uapi::NFTA_HOOK_DEV;
 use crate::netlink::{Version, octets};
@@ -84,15 +84,10 @@ pub(super) fn table(
         name,
         "checks that the nodes can pass packets on; with active = all, gives each node its share",
     );
+    limit_lifetime(&mut batch, lifetime);
     for version in Version::ALL {
         let elements = version.elements(vips.iter().flat_map(|vip| &vip.addresses).copied());
-        batch.add_expiring_set(
-            &version.named("vips"),
-            version.address,
-            None,
-            elements,
-            lifetime,
-        );
+        batch.add_fixed_set(&version.named("vips"), version.address, elements);
         batch.add_dynamic_set(&version.named("reached"), version.with_port(), None);
     }
     if !ports.is_empty() {

@@ -1,0 +1,171 @@
+//! The renewal of nftables set elements by packets instead of transactions.
+//!
+//! After each transaction, all other programs have to begin their read of the ruleset again. With a
+//! large ruleset and a transaction each second, nft(8) and iptables never finish. But a rule can
+//! update a set without a transaction. So the guard sends a [packet](renewal)
+//! through the loopback interface to a chain of its table, which updates the set and drops the packet.
+//!
+//! * The host's firewall doesn't get the packet: a packet socket bypasses the output chains, and
+//!   the table's chain runs before conntrack and the usual chains.
+//! * Other machines can't send on the loopback interface, and local users need `CAP_NET_RAW`.
+//! * The packet can still be lost, for example if the loopback interface has no IPv6. So the sender
+//!   reads the set afterwards, and uses a transaction if the update is missing.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use socket2::{Domain, SockAddr, Socket, Type};
+
+use super::nf_tables::{
+    ARP_INPUT, Batch, Family, INGRESS, PREROUTING, TYPE_MARK, TableName, dump_elements,
+    expirations, timed,
+};
+use super::request;
+use super::rule::{Header, Meta, Rule, interface_name};
+use super::uapi::NFTA_HOOK_DEV;
+use chinthe_core::Mac;
+use chinthe_core::timing::RULE_RENEWAL_TOLERANCE;
+use chinthe_wire::renewal;
+
+/// The index of the loopback interface in every network namespace.
+const LOOPBACK: u32 = 1;
+/// A chain priority before all that the kernel and common firewalls use.
+pub(crate) const FIRST: i32 = -1000;
+/// The chain that gets the packets for its table.
+const CHAIN: &str = "renewal";
+
+/// The set of a table with a [lifetime](limit_lifetime), and the key of its only element.
+const ALIVE: &str = "alive";
+const ALIVE_KEY: u32 = 1;
+
+/// Adds a set of numbers that [`Renewer::renew`] can renew for `lifetime`. A table can have one.
+pub(crate) fn add_renewable_set(batch: &mut Batch, set: &str, lifetime: Duration) {
+    batch.add_dynamic_set(set, (TYPE_MARK, 4), None);
+    let hook = match batch.family {
+        Family::Netdev => batch.hook(INGRESS, FIRST).name(NFTA_HOOK_DEV, "lo"),
+        Family::Arp => batch.hook(ARP_INPUT, FIRST),
+        _ => batch.hook(PREROUTING, FIRST),
+    };
+    let comment = "chinthe renews a set with packets, because transactions disturb other programs";
+    batch.add_base_chain(CHAIN, "filter", &hook, comment);
+    let packet = packet_for(batch);
+    // A delayed packet must not bring back an element that a transaction has removed.
+    let existing = packet.clone().load_meta(Meta::Mark, 0).in_set(set);
+    let renewal = existing.load_meta(Meta::Mark, 0).renew_in(set, lifetime);
+    batch.add_rules(CHAIN, &[renewal, packet.drop()]);
+}
+
+/// A rule that matches the packets that a [`Renewer`] sends to the table of `batch`.
+fn packet_for(batch: &Batch) -> Rule {
+    let rule = Rule::new();
+    let rule = match batch.family {
+        Family::Netdev => rule.meta_is(Meta::EtherType, &(libc::ETH_P_ARP as u16).to_be_bytes()),
+        Family::Arp => rule,
+        _ => rule.protocol_is(renewal::PROTOCOL),
+    };
+    let local = rule.meta_is(Meta::InputInterface, &interface_name("lo"));
+    let id = batch.table.id(batch.family);
+    local.bytes_are(Header::Network, renewal::TABLE_OFFSET, &id)
+}
+
+/// Lets the base chains that are added afterwards apply only for `lifetime` after the last renewal.
+/// So the table has no effect some seconds after its process has died or begun to hang.
+pub(crate) fn limit_lifetime(batch: &mut Batch, lifetime: Duration) {
+    add_renewable_set(batch, ALIVE, lifetime);
+    batch.empty_set(ALIVE);
+    batch.add_elements(ALIVE, [timed(ALIVE_KEY, lifetime)]);
+    let expired = Rule::new().load_key(ALIVE_KEY).not_in_set(ALIVE).accept();
+    batch.first_rule = Some(expired.because("chinthe no longer renews this table"));
+    batch.lifetime = Some(lifetime);
+}
+
+/// A set from [`add_renewable_set`].
+pub(crate) struct RenewableSet<'a> {
+    pub(crate) family: Family,
+    pub(crate) table: &'a TableName,
+    pub(crate) name: &'a str,
+    pub(crate) lifetime: Duration,
+}
+
+/// The packet socket for the renewals, which receives nothing. The threads of a process share one,
+/// because closing a packet socket takes milliseconds.
+#[derive(Clone)]
+pub(crate) struct Renewer(Arc<Mutex<Option<Socket>>>);
+
+impl Renewer {
+    /// Opens the socket. Without `CAP_NET_RAW` all packets are lost.
+    pub(crate) fn open() -> Self {
+        let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None);
+        Self(Arc::new(Mutex::new(socket.ok())))
+    }
+
+    /// Renews a table that has a [lifetime](limit_lifetime). Returns false if that needs a
+    /// transaction. `kernel` is a netfilter socket.
+    pub(super) fn renew_table(&self, kernel: &OwnedFd, table: &Batch) -> bool {
+        let Some(lifetime) = table.lifetime else {
+            return true;
+        };
+        let set = RenewableSet {
+            family: table.family,
+            table: &table.table,
+            name: ALIVE,
+            lifetime,
+        };
+        self.renew(kernel, &set, &[ALIVE_KEY])
+    }
+
+    /// Renews elements of a set. Returns false if one of them is missing afterwards, or lacks more
+    /// than [`RULE_RENEWAL_TOLERANCE`] of its lifetime. `kernel` is a netfilter socket.
+    pub(crate) fn renew(&self, kernel: &OwnedFd, set: &RenewableSet<'_>, keys: &[u32]) -> bool {
+        let id = set.table.id(set.family);
+        let (ethertype, packet) = match set.family {
+            Family::Netdev | Family::Arp => (libc::ETH_P_ARP, renewal::arp(id)),
+            Family::Inet | Family::Ipv4 => (libc::ETH_P_IP, renewal::ipv4(id)),
+            Family::Ipv6 => (libc::ETH_P_IPV6, renewal::ipv6(id)),
+        };
+        for &key in keys {
+            self.send(ethertype as u16, key, &packet);
+        }
+        let dump = dump_elements(set.family, set.table, set.name);
+        let reply = request(kernel, &dump).unwrap_or_default();
+        let elements = reply.content.iter().flat_map(|part| expirations(part));
+        let fresh = elements.filter(|(_, rest)| *rest + RULE_RENEWAL_TOLERANCE >= set.lifetime);
+        let fresh: BTreeSet<&[u8]> = fresh.map(|(key, _)| key).collect();
+        keys.iter()
+            .all(|key| fresh.contains(&key.to_ne_bytes()[..]))
+    }
+
+    /// Ignores errors, because the caller reads the set afterwards.
+    fn send(&self, ethertype: u16, mark: u32, packet: &[u8]) {
+        let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(socket) = &*socket
+            && let Ok(loopback) = link_address(LOOPBACK, ethertype, Mac::default())
+            && socket.set_mark(mark).is_ok()
+        {
+            let _ = socket.send_to(packet, &loopback);
+        }
+    }
+}
+
+/// The address of a packet socket, or of the recipient of its frame.
+#[allow(unsafe_code)]
+pub(crate) fn link_address(interface: u32, ethertype: u16, mac: Mac) -> io::Result<SockAddr> {
+    // SAFETY: `sockaddr_ll` fits into the storage, which is zeroed, and `length` is set to its
+    // size.
+    let ((), address) = unsafe {
+        SockAddr::try_init(|storage, length| {
+            let address = &mut *storage.cast::<libc::sockaddr_ll>();
+            address.sll_family = libc::AF_PACKET as u16;
+            address.sll_protocol = ethertype.to_be();
+            address.sll_ifindex = interface.cast_signed();
+            address.sll_halen = 6;
+            address.sll_addr[..6].copy_from_slice(&mac.0);
+            *length = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
+            Ok(())
+        })?
+    };
+    Ok(address)
+}
