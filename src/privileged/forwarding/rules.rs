@@ -4,6 +4,8 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use socket2::{Domain, Socket, Type};
+
 use crate::netlink::Version;
 use crate::netlink::keeper::{Group, Keeper};
 use crate::netlink::nf_tables::{Batch, TableName, dump_elements, element, keys};
@@ -17,6 +19,9 @@ use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 /// install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The shortest time between two transactions for stray segments, which any stranger can send.
+const TRANSACTION_INTERVAL: Duration = Duration::from_secs(10);
+
 const MAIN: Group = Group::Main(Part::Forwarding);
 const SPARE: Group = Group::Spare(Part::Forwarding);
 
@@ -26,6 +31,8 @@ pub(super) struct Rules {
     /// A copy of the keeper's socket for events.
     changes: OwnedFd,
     check_at: Instant,
+    /// When [`reset_lost`](Self::reset_lost) may next use a transaction.
+    transaction_at: Instant,
     /// Why the kernel does not forward; `None` if it does.
     pub(super) missing: Option<Missing>,
 }
@@ -39,6 +46,7 @@ impl Rules {
             changes: changes.try_clone()?,
             keeper,
             check_at: Instant::now(),
+            transaction_at: Instant::now(),
             missing: Some(Missing::starting()),
         })
     }
@@ -86,18 +94,29 @@ impl Rules {
     ///
     /// The rules can't decide that alone: after `conntrack -F` no packet fits an entry.
     pub(super) fn reset_lost(
-        &self,
+        &mut self,
         desired: &DesiredState,
         is_lost: impl Fn(Key) -> bool,
     ) -> io::Result<()> {
         let name = table_name(desired);
         let request = |bytes| self.keeper.requests.send(bytes).wait_blocking();
+        let may_commit = Instant::now() >= self.transaction_at;
         for version in Version::ALL {
             let set = version.named("unknown");
             let dump = request(dump_elements(FAMILY, &name, &set))?.accepted()?;
-            let mut unknown = dump.iter().flat_map(|part| keys(part)).peekable();
-            if unknown.peek().is_some() {
-                let lost = unknown.filter(|key| table::read_key(key).is_some_and(&is_lost));
+            let mut remaining = Vec::new();
+            for element in dump.iter().flat_map(|part| keys(part)) {
+                if let Some(key) = table::read_key(element)
+                    && send_verdict(key, table::verdict_mark(&name, is_lost(key))).is_err()
+                {
+                    remaining.push(element);
+                }
+            }
+            if may_commit && !remaining.is_empty() {
+                self.transaction_at = Instant::now() + TRANSACTION_INTERVAL;
+                let lost = remaining
+                    .into_iter()
+                    .filter(|key| table::read_key(key).is_some_and(&is_lost));
                 let mut batch = Batch::new(FAMILY, &name);
                 batch.empty_set(&set);
                 batch.add_expiring_elements(
@@ -145,6 +164,31 @@ impl Rules {
 impl AsFd for Rules {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.changes.as_fd()
+    }
+}
+
+/// Passes the verdict on an unknown connection to the rules, without the transaction that would
+/// [disturb other programs](crate::netlink::renewal). It is an empty datagram with the
+/// connection's addresses and ports. That fails if the client's port is privileged or in use here.
+fn send_verdict(key: Key, mark: u32) -> io::Result<()> {
+    let socket = Socket::new(
+        Domain::for_address(key.client),
+        Type::DGRAM.nonblocking(),
+        None,
+    )?;
+    // This option applies to both IP versions.
+    socket.set_ip_transparent_v4(true)?;
+    socket.set_mark(mark)?;
+    socket.bind(&key.client.into())?;
+    if socket.local_addr()?.as_socket() != Some(key.client) {
+        // The kernel has replaced the port 0.
+        return Err(io::ErrorKind::AddrNotAvailable.into());
+    }
+    match socket.send_to(&[], &key.frontend.into()) {
+        // The rule drops the datagram after it has updated the sets.
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) => Ok(()),
+        Err(error) => Err(error),
+        Ok(_) => Err(io::ErrorKind::NotFound.into()),
     }
 }
 

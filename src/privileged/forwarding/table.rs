@@ -50,6 +50,7 @@ use std::time::Duration;
 use crate::netlink::nf_tables::{
     Batch, Family, INPUT, Key, OUTPUT, POSTROUTING, PREROUTING, TYPE_PORT, TableName, element, pair,
 };
+use crate::netlink::renewal::FIRST;
 use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Meta, Rule, interface_name};
 use crate::netlink::{Attributes, Version, address_and_port, octets, read_address_and_port};
 use chinthe_wire::path_check;
@@ -109,8 +110,11 @@ const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// longest retransmission timeout on Linux.
 pub(super) const LONGEST_RETRANSMISSION: Duration = Duration::from_secs(120);
 /// The size of the sets `unknown4` and `unknown6`. A stranger can fill them, and the forwarder
-/// reads them twice a second. That also limits `lost4` and `lost6`, to about 250,000 elements.
-const MAX_UNKNOWN: u32 = 1024;
+/// reads them twice a second. The kernel frees the places of expired elements only once a second.
+const MAX_UNKNOWN: u32 = 2048;
+/// The size of the sets `lost4` and `lost6`: more than `MAX_UNKNOWN` for each second of
+/// [`LONGEST_RETRANSMISSION`].
+const MAX_LOST: u32 = 1 << 18;
 
 /// The priority of the NAT chains. Only the first DNAT and the first SNAT of a connection count, so
 /// this is the earliest priority that the kernel allows. Masquerading has 100.
@@ -206,10 +210,50 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
                 .drop(),
         );
     }
+    add_verdict_rules(&mut batch, table);
     for frontend in frontends {
         add_frontend(&mut batch, frontend);
     }
     batch
+}
+
+/// The packet mark of the datagram with which the forwarder takes a connection out of the set
+/// `unknown`. With `is_lost` the datagram also puts it into the set `lost`.
+pub(super) fn verdict_mark(table: &TableName, is_lost: bool) -> u32 {
+    u32::from_be_bytes(table.id(FAMILY)) ^ u32::from(is_lost)
+}
+
+/// Adds the rules for the datagrams with a [`verdict_mark`]. Setting a mark needs privileges.
+fn add_verdict_rules(batch: &mut Batch, table: &TableName) {
+    let marked =
+        |rule: Rule, is_lost| rule.meta_is(Meta::Mark, &verdict_mark(table, is_lost).to_ne_bytes());
+    batch.add_chain(
+        "verdict",
+        "chinthe has looked for an unknown connection on all nodes",
+    );
+    for version in Version::ALL {
+        let datagram = version.packet().only_udp();
+        for (rule, set, lifetime) in [
+            (
+                marked(datagram.clone(), true),
+                "lost",
+                LONGEST_RETRANSMISSION,
+            ),
+            // Let the element expire, because rules can delete one only from Linux 5.4 on.
+            (datagram, "unknown", Duration::from_millis(20)),
+        ] {
+            let update = version
+                .load_connection(rule)
+                .renew_in(&version.named(set), lifetime);
+            batch.add_rule("verdict", &update);
+        }
+    }
+    batch.add_rule("verdict", &Rule::new().drop());
+    let comment = "chinthe updates sets with packets, because transactions disturb other programs";
+    batch.add_filter_chain("verdicts", OUTPUT, FIRST, comment);
+    for is_lost in [false, true] {
+        batch.add_rule("verdicts", &marked(Rule::new(), is_lost).jump("verdict"));
+    }
 }
 
 /// Adds the rules that forward path checks of this node's own addresses, so that other nodes can
@@ -360,7 +404,7 @@ fn add_sets(batch: &mut Batch, version: Version, frontends: &[Frontend]) -> bool
         version.connection(),
         Some(MAX_UNKNOWN),
     );
-    batch.add_dynamic_set(&version.named("lost"), version.connection(), None);
+    batch.add_dynamic_set(&version.named("lost"), version.connection(), Some(MAX_LOST));
     !vips.is_empty()
 }
 
