@@ -107,7 +107,7 @@ impl ForwarderProcess {
     /// After the daemon's death, waits for the longest lease and then removes the rules. Until the
     /// VIPs have left this node, the kernel would reset the connections without the rules. Returns
     /// early if another process, such as the next forwarder, changes the table.
-    fn clean_up_after_lease(self) -> io::Result<()> {
+    fn clean_up_after_lease(mut self) -> io::Result<()> {
         let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             if self.rules.take_foreign_change() {

@@ -77,6 +77,7 @@ impl Rules {
         if was_changed || is_due && is_refused {
             self.keeper.restore(MAIN);
         }
+        self.keeper.repair_missed_changes();
         // The forwarder of a crashed daemon owns the spare table until it ends.
         let is_spare_due =
             !is_refused && self.keeper.refusal(SPARE) == Some(io::ErrorKind::PermissionDenied);
@@ -132,7 +133,7 @@ impl Rules {
 
     /// Reads the queued nftables events. Returns whether another process has changed the
     /// forwarder's table since the last call.
-    pub(super) fn take_foreign_change(&self) -> bool {
+    pub(super) fn take_foreign_change(&mut self) -> bool {
         !self.keeper.take_foreign_changes().is_empty()
     }
 

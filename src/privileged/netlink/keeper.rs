@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use rustix::net::netlink::NETFILTER;
 
+use super::comparison::Digests;
 use super::nf_tables::{Batch, TableName, encode_together, read_changes, watch_changes};
 use super::renewal::Renewer;
 use super::requests::{PendingReply, Requests};
@@ -28,6 +29,7 @@ pub(crate) enum Group {
 struct Desired {
     /// For each table the batch that writes all of it, or removes it.
     tables: Arc<[Batch]>,
+    digests: Digests,
     /// The reply to the latest write, until it is read.
     reply: Option<PendingReply>,
     /// Why the kernel has refused the latest write whose reply was read.
@@ -42,6 +44,8 @@ pub(crate) struct Keeper {
     pub(crate) changes: Option<OwnedFd>,
     spare_owner: Option<Arc<OwnedFd>>,
     groups: BTreeMap<Group, Desired>,
+    /// The kernel has dropped events since the last comparison.
+    has_lost_events: bool,
 }
 
 impl Keeper {
@@ -53,6 +57,7 @@ impl Keeper {
             changes: watch_changes().ok(),
             spare_owner: None,
             groups: BTreeMap::new(),
+            has_lost_events: false,
         }
     }
 
@@ -98,12 +103,18 @@ impl Keeper {
             {
                 let tables = Arc::clone(&desired.tables);
                 let renewer = self.renewer.clone();
+                let digests = desired.digests.clone();
                 desired.reply = Some(self.requests.run(move |own| {
                     if tables.iter().all(|table| renewer.renew_table(own, table)) {
                         return Ok(Reply::default());
                     }
                     let elements: Vec<_> = tables.iter().filter_map(Batch::renewal).collect();
-                    apply(owner.as_deref().unwrap_or(own), &elements, &tables)
+                    apply(
+                        owner.as_deref().unwrap_or(own),
+                        &elements,
+                        &tables,
+                        &digests,
+                    )
                 }));
             }
         }
@@ -118,7 +129,7 @@ impl Keeper {
     }
 
     /// Reads the kernel's events. Returns the groups that another program has changed.
-    pub(crate) fn take_foreign_changes(&self) -> Vec<Group> {
+    pub(crate) fn take_foreign_changes(&mut self) -> Vec<Group> {
         let Some(events) = &self.changes else {
             return Vec::new();
         };
@@ -133,11 +144,33 @@ impl Keeper {
                 .iter()
                 .map(|batch| (*group, batch.family, &batch.table))
         });
-        Vec::from_iter(read_changes(
-            events,
-            &tables.collect::<Vec<_>>(),
-            self.requests.port(),
-        ))
+        let tables: Vec<_> = tables.collect();
+        let (changed, has_lost) = read_changes(events, &tables, self.requests.port());
+        self.has_lost_events |= has_lost;
+        Vec::from_iter(changed)
+    }
+
+    /// If [`take_foreign_changes`](Self::take_foreign_changes) has missed events, compares the
+    /// tables with the kernel's, and writes those again that differ.
+    pub(crate) fn repair_missed_changes(&mut self) {
+        if !std::mem::take(&mut self.has_lost_events) {
+            return;
+        }
+        for (group, desired) in &mut self.groups {
+            if matches!(group, Group::Spare(_)) || desired.refusal.is_some() {
+                continue;
+            }
+            let tables = Arc::clone(&desired.tables);
+            let digests = desired.digests.clone();
+            desired.reply = Some(self.requests.run(move |own| {
+                let changed = tables.iter().filter(|table| !digests.is_intact(own, table));
+                let changed: Vec<_> = changed.cloned().collect();
+                if changed.is_empty() {
+                    return Ok(Reply::default());
+                }
+                apply(own, &changed, &tables, &digests)
+            }));
+        }
     }
 
     /// Writes a group's tables completely.
@@ -203,8 +236,10 @@ impl Keeper {
         if !changes.is_empty() {
             let tables = Arc::clone(&desired.tables);
             let owner = owner.clone();
-            let job =
-                move |own: &OwnedFd| apply(owner.as_deref().unwrap_or(own), &changes, &tables);
+            let digests = desired.digests.clone();
+            let job = move |own: &OwnedFd| {
+                apply(owner.as_deref().unwrap_or(own), &changes, &tables, &digests)
+            };
             desired.reply = Some(self.requests.run(job));
         }
         // These removals fail if the kernel lacks the table's family, so each is a request of its own.
@@ -218,7 +253,12 @@ impl Keeper {
 
 /// Makes the `changes`. If the kernel refuses them, as it does for a table that is missing or that
 /// another version has left, replaces the whole `tables`.
-fn apply(socket: &OwnedFd, changes: &[Batch], tables: &[Batch]) -> io::Result<Reply> {
+fn apply(
+    socket: &OwnedFd,
+    changes: &[Batch],
+    tables: &[Batch],
+    digests: &Digests,
+) -> io::Result<Reply> {
     let send = |bytes: Vec<u8>| request(socket, &bytes)?.accepted();
     let mut written = changes;
     if send(encode_together(changes)).is_err() {
@@ -232,6 +272,9 @@ fn apply(socket: &OwnedFd, changes: &[Batch], tables: &[Batch]) -> io::Result<Re
     }
     for rules in written.iter().flat_map(|batch| &batch.optional) {
         let _ = send(rules.encode());
+    }
+    for batch in written.iter().filter(|batch| batch.writes_rules()) {
+        digests.record(socket, batch.family, &batch.table);
     }
     Ok(Reply::default())
 }

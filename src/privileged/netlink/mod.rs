@@ -6,6 +6,7 @@
 //! ```
 
 mod attributes;
+pub(crate) mod comparison;
 pub(crate) mod drops;
 pub(crate) mod forward_rules;
 pub(crate) mod keeper;

@@ -11,7 +11,7 @@
 //!
 //! The constants have the names and values of the kernel's `linux/netfilter/nf_tables.h`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
@@ -34,6 +34,7 @@ const NFNL_MSG_BATCH_BEGIN: u16 = 16;
 const NFNL_MSG_BATCH_END: u16 = 17;
 /// The multicast group with the events of all changes of `nf_tables`, as a bit mask.
 const NFNLGRP_NFTABLES: u32 = 1 << 6;
+const NFT_MSG_GETTABLE: u16 = 1;
 const NFT_MSG_GETCHAIN: u16 = 4;
 const NFT_MSG_GETRULE: u16 = 7;
 const NFT_MSG_GETSETELEM: u16 = 13;
@@ -302,6 +303,30 @@ impl Batch {
                 .cloned(),
         );
         (!batch.changes.is_empty()).then_some(batch)
+    }
+
+    /// Whether the batch writes all rules of its table.
+    pub(super) fn writes_rules(&self) -> bool {
+        self.changes
+            .iter()
+            .any(|(operation, _)| *operation == Operation::RemoveRules)
+    }
+
+    /// The keys of the named sets that a batch for a whole table fills.
+    pub(super) fn keys_by_set(&self) -> BTreeMap<&str, BTreeSet<&[u8]>> {
+        let mut sets = BTreeMap::<_, BTreeSet<_>>::new();
+        for (_, change) in self
+            .changes
+            .iter()
+            .filter(|change| changes_elements(change))
+        {
+            let names = attributes(change.as_bytes(), NFTA_SET_ELEM_LIST_SET);
+            for name in names.flat_map(str::from_utf8) {
+                let keys = sets.entry(name.trim_end_matches('\0')).or_default();
+                keys.extend(elements(change.as_bytes()).filter_map(key));
+            }
+        }
+        sets
     }
 
     /// Adds a change. Its first attribute, the table's name, is added here.
@@ -625,6 +650,16 @@ pub(crate) fn dump_elements(family: Family, table: &TableName, set: &str) -> Vec
     )
 }
 
+/// The requests for a table's own attributes, and for all its rules.
+pub(super) fn describe_table(family: Family, table: &TableName) -> [Vec<u8>; 2] {
+    let name = Attributes::new().name(NFTA_TABLE_NAME, &table.text);
+    let get_table = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETTABLE;
+    [
+        message(get_table, NLM_F_ACK, 0, family.header(), &name),
+        dump(NFT_MSG_GETRULE, family as u8, &name),
+    ]
+}
+
 /// A request for a dump of all chains of all tables.
 pub(crate) fn dump_chains() -> Vec<u8> {
     dump(NFT_MSG_GETCHAIN, 0, &Attributes::new())
@@ -677,22 +712,21 @@ pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
 }
 
 /// Reads all queued nftables events. Returns the keys of the `tables` that a socket other than
-/// `own_port` has changed. Changes are missed if the kernel has dropped events.
+/// `own_port` has changed, and whether events were lost.
 pub(crate) fn read_changes<K: Ord + Copy>(
     events: &OwnedFd,
     tables: &[(K, Family, &TableName)],
     own_port: u32,
-) -> BTreeSet<K> {
+) -> (BTreeSet<K>, bool) {
     let mut changed = BTreeSet::new();
-    // Ignore a read error: the changes that were found before it still count.
-    let _ = read_events(events, |packet| {
+    let has_lost = read_events(events, |packet| {
         for (key, family, table) in tables {
             if changed_families(packet, table, &[own_port]).contains(family) {
                 changed.insert(*key);
             }
         }
     });
-    changed
+    (changed, has_lost.unwrap_or(true))
 }
 
 /// The families in which a packet of events shows a change of `table` by a socket other than those

@@ -230,11 +230,15 @@ impl Firewall {
         let mut is_fence_changed = false;
         if let Some(socket) = self.changes.as_ref().filter(|_| rules_changed) {
             let fence = [((), Family::Netdev, &self.table)];
-            is_fence_changed =
-                !read_changes(socket.get_ref(), &fence, self.fence.port()).is_empty();
+            let (changed, has_lost) = read_changes(socket.get_ref(), &fence, self.fence.port());
+            is_fence_changed = !changed.is_empty();
+            if has_lost {
+                self.fence.start_comparison();
+            }
             for group in self.tables.keeper.take_foreign_changes() {
                 self.tables.keeper.restore(group);
             }
+            self.tables.keeper.repair_missed_changes();
         }
         self.report_trial();
         self.ring_rules.read_dumps(guard);

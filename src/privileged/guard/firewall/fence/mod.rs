@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use rustix::net::netlink::NETFILTER;
 
+use crate::netlink::comparison::Digests;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
 use chinthe_core::guard::count_recent;
@@ -28,8 +29,8 @@ use chinthe_core::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
 use crate::netlink::renewal::Renewer;
-use crate::netlink::request;
 use crate::netlink::requests::{PendingReply, Requests};
+use crate::netlink::{Reply, request};
 
 pub(crate) use self::table::{FencedVip, Table};
 
@@ -60,6 +61,9 @@ pub(crate) struct Fence {
     check: Option<(Vec<usize>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
+    digests: Digests,
+    /// The comparison after lost events. It fails if the table has changed.
+    comparison: Option<PendingReply>,
     /// When the guard last renewed the fence around the held VIPs.
     renewed_at: Time,
     /// The last query has found that the fence's table does not exist.
@@ -83,6 +87,8 @@ impl Fence {
             removals: Vec::new(),
             check: None,
             restoration: None,
+            digests: Digests::default(),
+            comparison: None,
             renewed_at: Time::ZERO,
             is_gone: false,
         }
@@ -125,6 +131,7 @@ impl Fence {
         let table = self.prepare_table(vips, links);
         match self.change(|_| table).await {
             Ok(()) => {
+                self.record_digest();
                 self.missing = None;
                 self.install_at = None;
             }
@@ -141,10 +148,34 @@ impl Fence {
     pub(crate) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
         let table = self.prepare_table(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
+        self.record_digest();
+    }
+
+    fn record_digest(&self) {
+        let digests = self.digests.clone();
+        let name = self.table.name.clone();
+        self.requests.run(move |kernel| {
+            digests.record(kernel, table::FAMILY, &name);
+            Ok(())
+        });
+    }
+
+    /// Starts to compare the fence with the kernel's table, for [`was_removed`](Self::was_removed).
+    pub(crate) fn start_comparison(&mut self) {
+        let digests = self.digests.clone();
+        let name = self.table.name.clone();
+        self.comparison = Some(self.requests.run(move |kernel| {
+            if digests.has_same_rules(kernel, table::FAMILY, &name) {
+                Ok(Reply::default())
+            } else {
+                Err(io::ErrorKind::NotFound.into())
+            }
+        }));
     }
 
     fn prepare_table(&mut self, vips: &[FencedVip], links: &[Link]) -> Batch {
         self.check = None;
+        self.comparison = None;
         self.restoration = None;
         let covered = links.iter().filter(|link| link.needs_fence);
         self.interfaces = covered
@@ -242,6 +273,10 @@ impl Fence {
             if reply.is_err() {
                 self.install_at = Some(now);
             }
+        }
+        if let Some(result) = self.comparison.as_mut().and_then(PendingReply::take) {
+            self.comparison = None;
+            self.is_gone |= result.is_err();
         }
         let is_gone = std::mem::take(&mut self.is_gone);
         if !(is_gone || is_reported) || !self.is_installed() {

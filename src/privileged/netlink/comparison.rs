@@ -1,0 +1,66 @@
+//! The comparison of a table in the kernel with what this process has written.
+//!
+//! Events report the changes of other programs, but the kernel drops events during a large reload.
+//! Writing all tables again after each loss could never end, because a large table of our own
+//! causes the next loss.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hasher};
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::attributes::NETFILTER_HEADER;
+use super::nf_tables::{Batch, Family, TableName, describe_table, dump_elements, keys};
+use super::request;
+
+/// A hash of each table of one name, as the kernel has listed it right after it was written. The
+/// kernel lists a rule with other attributes than it was given, so the batch itself can't serve.
+#[derive(Clone, Default)]
+pub(crate) struct Digests(Arc<Mutex<BTreeMap<Family, Option<u64>>>>);
+
+impl Digests {
+    /// Records a table whose rules were just written. `kernel` is a netfilter socket.
+    pub(crate) fn record(&self, kernel: &OwnedFd, family: Family, table: &TableName) {
+        self.lock().insert(family, digest(kernel, family, table));
+    }
+
+    /// Whether a table has the recorded flags and rules. A loaded copy has other handles.
+    pub(crate) fn has_same_rules(
+        &self,
+        kernel: &OwnedFd,
+        family: Family,
+        table: &TableName,
+    ) -> bool {
+        let found = digest(kernel, family, table);
+        found.is_some() && self.lock().get(&family) == Some(&found)
+    }
+
+    /// Whether the kernel still has the result of `batch`, which writes or removes a whole table.
+    pub(super) fn is_intact(&self, kernel: &OwnedFd, batch: &Batch) -> bool {
+        let Batch { family, table, .. } = batch;
+        if batch.is_removal() {
+            return digest(kernel, *family, table).is_none();
+        }
+        let has_keys = |(set, written): (&str, BTreeSet<&[u8]>)| {
+            let reply = request(kernel, &dump_elements(*family, table, set)).unwrap_or_default();
+            written == reply.content.iter().flat_map(|part| keys(part)).collect()
+        };
+        self.has_same_rules(kernel, *family, table) && batch.keys_by_set().into_iter().all(has_keys)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Family, Option<u64>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// `None` if the table is missing.
+fn digest(kernel: &OwnedFd, family: Family, table: &TableName) -> Option<u64> {
+    let mut hasher = DefaultHasher::new();
+    for query in describe_table(family, table) {
+        for part in request(kernel, &query).ok()?.accepted().ok()? {
+            // The header has the generation number of the whole ruleset.
+            hasher.write(part.get(NETFILTER_HEADER..)?);
+        }
+    }
+    Some(hasher.finish())
+}
