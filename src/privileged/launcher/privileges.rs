@@ -22,6 +22,13 @@ const USERS: [&str; 2] = ["chinthe", "nobody"];
 /// The id of the user `nobody` and of its group on most hosts. The kernel uses it, too.
 const NOBODY: u32 = 65_534;
 
+/// The daemon's bounding set, which is that of the systemd unit. The kernel refuses to start a
+/// program whose file has a capability outside this set, as Debian's ping has `CAP_NET_RAW`. With
+/// `no_new_privs` the program starts without that capability.
+const DAEMON_BOUNDS: CapabilitySet = CapabilitySet::NET_ADMIN
+    .union(CapabilitySet::NET_RAW)
+    .union(CapabilitySet::NET_BIND_SERVICE);
+
 /// The user that the daemon becomes after its start. `None` if root has not started it: then it
 /// keeps its user.
 #[derive(Debug, Clone, Default)]
@@ -136,7 +143,7 @@ impl User {
 
     /// Takes all privileges from the calling thread and from those that it starts later.
     pub fn drop_privileges(&self) -> io::Result<()> {
-        keep_capabilities(CapabilitySet::empty(), || self.change())?;
+        keep_capabilities(CapabilitySet::empty(), DAEMON_BOUNDS, || self.change())?;
         seccomp::restrict_daemon()
     }
 
@@ -188,8 +195,8 @@ pub(super) fn confine(ids: Option<(u32, u32)>, kept: CapabilitySet) -> io::Resul
         set_keep_capabilities(true)?;
         change_ids(Uid::from_raw(user), Gid::from_raw(group), &[])
     };
-    let limited = keep_capabilities(kept, change_user)
-        .or_else(|error| keep_capabilities(kept, || Ok(())).and(Err(error)));
+    let limited = keep_capabilities(kept, kept, change_user)
+        .or_else(|error| keep_capabilities(kept, kept, || Ok(())).and(Err(error)));
     limited.and(seccomp::restrict_helper())
 }
 
@@ -203,11 +210,12 @@ fn change_ids(user: Uid, group: Gid, groups: &[Gid]) -> io::Result<()> {
 /// later. They can't get others back, not even with a program that belongs to root.
 fn keep_capabilities(
     kept: CapabilitySet,
+    bounding_set: CapabilitySet,
     change_user: impl FnOnce() -> io::Result<()>,
 ) -> io::Result<()> {
     let now = capabilities(None)?;
     if now.effective.contains(CapabilitySet::SETPCAP) {
-        for dropped in CapabilitySet::all().difference(kept).iter() {
+        for dropped in CapabilitySet::all().difference(bounding_set).iter() {
             // This fails only for capabilities that this kernel does not know.
             let _ = remove_capability_from_bounding_set(dropped);
         }
@@ -227,7 +235,44 @@ fn keep_capabilities(
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
+    use rustix::fs::{XattrFlags, setxattr};
+
     use super::*;
+
+    #[test]
+    fn a_program_with_a_file_capability_starts_and_gets_none() {
+        let program = std::env::temp_dir().join(format!("chinthe-cat-{}", std::process::id()));
+        // Another process writes the file, so that no child of a parallel test inherits it open.
+        let copied = Command::new("cp").arg("/bin/cat").arg(&program).status();
+        assert!(copied.unwrap().success());
+        // `cap_net_raw=ep` as `struct vfs_cap_data` of linux/capability.h.
+        let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0]
+            .map(u32::to_le_bytes)
+            .concat();
+        let marked = setxattr(
+            &program,
+            "security.capability",
+            &net_raw,
+            XattrFlags::empty(),
+        );
+        let run = || {
+            Command::new(&program)
+                .arg0("cat")
+                .arg("/proc/self/status")
+                .output()
+        };
+        let output = User::default().run(run).unwrap();
+        std::fs::remove_file(&program).unwrap();
+        if let Err(error) = marked {
+            println!("skipped: can't give a file a capability: {error}");
+            return;
+        }
+        let status = String::from_utf8(output.unwrap().stdout).unwrap();
+        assert!(status.contains("CapPrm:\t0000000000000000"), "{status}");
+    }
 
     #[test]
     fn threads_without_privileges_have_no_capabilities_and_get_none() {

@@ -31,6 +31,11 @@ pub(super) const TESTS: &[Test] = &[
 /// `CAP_NET_ADMIN` and `CAP_NET_RAW`.
 const GUARD_CAPABILITIES: u64 = NET_ADMIN | 1 << 13;
 const NET_ADMIN: u64 = 1 << 12;
+/// The bounding set of the systemd unit also has `CAP_NET_BIND_SERVICE`.
+const UNIT_BOUNDS: u64 = GUARD_CAPABILITIES | 1 << 10;
+/// The capabilities of a process, and those together with its bounding set.
+const OWNED: &[&str] = &["CapPrm", "CapEff", "CapInh", "CapAmb"];
+const ALL_SETS: &[&str] = &["CapPrm", "CapEff", "CapInh", "CapAmb", "CapBnd"];
 
 /// The values of `field` of all threads of a process.
 pub(crate) fn fields(process: Pid, field: &str) -> Result<Vec<String>, Box<dyn std::error::Error>> {
@@ -45,9 +50,9 @@ pub(crate) fn fields(process: Pid, field: &str) -> Result<Vec<String>, Box<dyn s
     Ok(values)
 }
 
-fn capabilities(process: Pid) -> Result<Vec<u64>, Box<dyn std::error::Error>> {
+fn capabilities(process: Pid, sets: &[&str]) -> Result<Vec<u64>, Box<dyn std::error::Error>> {
     let mut all = Vec::new();
-    for set in ["CapPrm", "CapEff", "CapInh", "CapAmb", "CapBnd"] {
+    for set in sets {
         for value in fields(process, set)? {
             all.push(u64::from_str_radix(&value, 16)?);
         }
@@ -65,14 +70,18 @@ fn only_launcher_and_guard_have_some_after_the_start(sandbox: Sandbox) -> Outcom
         "the daemon has its threads"
     );
     assert!(
-        capabilities(daemon)?.iter().all(|set| *set == 0),
+        capabilities(daemon, OWNED)?.iter().all(|set| *set == 0),
         "the daemon has capabilities"
     );
     assert!(
-        capabilities(guard)?
+        capabilities(guard, ALL_SETS)?
             .iter()
             .all(|set| set & !GUARD_CAPABILITIES == 0),
         "the guard has too many"
+    );
+    assert_eq!(
+        BTreeSet::from_iter(capabilities(daemon, &["CapBnd"])?),
+        [UNIT_BOUNDS].into()
     );
     [daemon, guard].into_iter().try_for_each(assert_confined)
 }
@@ -130,7 +139,7 @@ fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let forwarder = scene.node("ha1")?.forwarder()?;
     assert!(
-        capabilities(forwarder)?
+        capabilities(forwarder, ALL_SETS)?
             .iter()
             .all(|set| set & !NET_ADMIN == 0),
         "it has too many"
