@@ -14,10 +14,11 @@ use chinthe_config::Forward;
 use chinthe_config::interface_setting;
 use chinthe_node::KernelFeature;
 use chinthe_privileged::clock::DRIVER_PRIORITY;
+use chinthe_proxy::DescriptorBudget;
 use chinthe_report::status::Fence;
 
-/// With fewer file descriptors, fewer than 2000 clients can be connected.
-const FEW_FILES: u64 = 4096;
+/// Without `max_connections`, room for fewer clients is a warning.
+const FEW_CLIENTS: usize = 1500;
 /// The hard limit that systemd sets without `LimitNOFILE`. The daemon raises its soft limit to the
 /// hard one.
 const DEFAULT_UNIT_FILES: u64 = 524_288;
@@ -84,17 +85,11 @@ fn check_limits(case: &Case) -> Vec<Finding> {
         };
     let mut findings = Vec::new();
     if let Some(files) = files {
-        let clients = case
-            .config
-            .proxy
-            .max_connections
-            .map(|clients| clients as u64);
-        let needed = clients.map_or(FEW_FILES, |clients| clients.saturating_mul(2) + 100);
-        let message = format!(
-            "{owner} may open {files} files, which is enough for {} clients",
-            files / 2
-        );
-        findings.push(if files >= needed {
+        let settings = &case.config.proxy;
+        let clients = DescriptorBudget::new(files, settings, case.config.count_listeners()).clients;
+        let message =
+            format!("{owner} may open {files} files, which is enough for {clients} clients");
+        findings.push(if clients >= settings.max_connections.unwrap_or(FEW_CLIENTS) {
             Finding::ok(message)
         } else {
             Finding::warning(message, "set `LimitNOFILE=1048576` in the systemd unit, or `ulimit -n`; in a container, its host has to allow that limit")

@@ -15,7 +15,7 @@ use crate::context::admission::NodeLimits;
 use crate::context::service_table::ServiceTable;
 use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
 use crate::counters::totals::{Counters, Forwarded, ServiceCounters};
-use crate::limits::descriptors;
+use crate::limits::descriptors::DescriptorBudget;
 use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex};
 use crate::model::record::{ConnectionRecord, OpenConnection};
@@ -50,6 +50,7 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts one worker for each vector of `listeners`. Their sockets come from [`listen`](crate::listen).
+    /// Descriptors are reserved for listeners at this number of `addresses`, which can follow later.
     ///
     /// Clients wait until the first [`set_pools`](Self::set_pools). Workers call `report` and
     /// `log`, which must not block. Raises the process's soft limit of open files to the hard
@@ -57,14 +58,14 @@ impl Proxy {
     pub fn start(
         plan: Plan,
         listeners: Vec<Vec<(ServiceId, Socket)>>,
+        addresses: usize,
         settings: config::Proxy,
         report: impl Fn(ProxyReport) + Send + Sync + 'static,
         log: impl Fn(Box<ConnectionRecord>) + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let workers = listeners.len().max(1);
-        let sockets = listeners.iter().map(Vec::len).sum();
-        let max_connections =
-            descriptors::max_connections(settings.max_connections, workers, sockets);
+        let budget = DescriptorBudget::of_this_process(&settings, addresses);
+        let max_connections = settings.max_connections.unwrap_or(budget.clients);
         let mut limits = NodeLimits {
             max_connections,
             // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
@@ -82,6 +83,7 @@ impl Proxy {
         let limits = Arc::new(limits);
         let config = Arc::new(WorkerConfig {
             settings,
+            pipes: budget.pipes_per_worker,
             report: Box::new(report),
             log: Box::new(log),
         });

@@ -80,7 +80,9 @@ pub use counters::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
     FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters,
 };
-pub use limits::descriptors::{grow_descriptor_table, raise_open_files_limit};
+pub use limits::descriptors::{
+    DescriptorBudget, count_workers, grow_descriptor_table, raise_open_files_limit,
+};
 pub use model::ending::Ending;
 pub use model::plan::{Plan, ServicePlan};
 pub use model::record::{Bytes, CloseReason, ConnectionRecord, OpenConnection, Served};

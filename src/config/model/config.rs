@@ -46,6 +46,14 @@ pub struct Config {
 }
 
 impl Config {
+    /// The number of addresses with a port at which the proxy listens.
+    pub fn count_listeners(&self) -> usize {
+        self.services
+            .iter()
+            .map(|service| service.listeners.len())
+            .sum()
+    }
+
     /// The addresses of all VIPs.
     pub fn vip_addresses(&self) -> Vec<IpAddr> {
         self.vips.iter().flat_map(Vip::ips).collect()

@@ -403,6 +403,7 @@ mod tests {
         let proxy = Proxy::start(
             Plan::new(&[]),
             Vec::new(),
+            0,
             config.proxy.clone(),
             |_| {},
             |_| {},

@@ -61,7 +61,7 @@ impl Listener {
         let address = self.address;
         let congestion_control = settings.congestion_control.as_deref();
         let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
-        let sockets = (0..count_workers(settings)).map(|_| match self.transport {
+        let sockets = (0..proxy::count_workers(settings)).map(|_| match self.transport {
             Transport::Tcp if accepts => {
                 proxy::listen(address, settings.backlog, congestion_control, bind)
             }
@@ -130,10 +130,4 @@ pub(crate) fn open_free(
         }
     }
     (opened, failures)
-}
-
-pub(crate) fn count_workers(settings: &config::Proxy) -> usize {
-    settings
-        .workers
-        .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
 }

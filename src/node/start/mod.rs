@@ -30,7 +30,6 @@ use crate::services::{Services, connection_log};
 use crate::setup::Node;
 use crate::setup::errors::{RunError, thread_error};
 use crate::setup::kernel::log_missing_features;
-use crate::setup::listeners::count_workers;
 use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
 use chinthe_config::identity::{Host as _, ThisHost};
 use chinthe_config::{self as config, Config, Failure};
@@ -41,7 +40,7 @@ use chinthe_privileged::clock;
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_privileged::launcher::{self, Launcher};
-use chinthe_proxy::{Plan, Proxy};
+use chinthe_proxy::{Plan, Proxy, count_workers};
 use chinthe_report::admin;
 use chinthe_report::telemetry::{self, Event, Metrics, log};
 
@@ -288,6 +287,7 @@ fn assemble(
     let proxy = Proxy::start(
         Plan::new(&config.services),
         sockets,
+        config.count_listeners(),
         config.proxy.clone(),
         report,
         log_connection,

@@ -91,7 +91,7 @@ impl Inherited {
         for socket in sockets.iter().filter(|_| !self.is_trial()) {
             set_tcp_congestion(socket, congestion_control.unwrap_or(&default))?;
         }
-        for _ in sockets.len()..listeners::count_workers(settings) {
+        for _ in sockets.len()..proxy::count_workers(settings) {
             let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);
             let socket = proxy::prepare_listener(listener.address, congestion_control, bind);
             // Binding fails if the inherited sockets belong to another user, because only sockets

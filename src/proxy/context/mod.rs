@@ -74,7 +74,7 @@ impl WorkerContext {
     ) -> Self {
         Self {
             registry,
-            buffers: TransferBuffers::new(),
+            buffers: TransferBuffers::new(config.pipes),
             config,
             shared,
             pools: Arc::default(),
@@ -356,6 +356,8 @@ impl WorkerContext {
 /// The constant settings of all workers.
 pub(crate) struct WorkerConfig {
     pub(crate) settings: config::Proxy,
+    /// How many pipes each worker may have.
+    pub(crate) pipes: usize,
     pub(crate) report: Box<dyn Fn(ProxyReport) + Send + Sync>,
     pub(crate) log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
 }

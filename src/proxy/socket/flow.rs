@@ -1,6 +1,6 @@
 //! One direction of a proxied connection: reads from one side and writes to the other.
 
-use super::side::{MAX_PIPES, PIPE_SIZE, Pipe, Pipes, Read, Side};
+use super::side::{PIPE_SIZE, Pipe, Pipes, Read, Side};
 
 /// What a worker relays data with. All its connections use the same buffers.
 #[derive(Debug)]
@@ -13,10 +13,10 @@ pub(crate) struct TransferBuffers {
 }
 
 impl TransferBuffers {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(pipes: usize) -> Self {
         Self {
             buffer: vec![0; BUFFER_SIZE].into_boxed_slice(),
-            pipes: Pipes::new(MAX_PIPES),
+            pipes: Pipes::new(pipes),
             was_spliced: false,
         }
     }

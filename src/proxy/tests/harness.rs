@@ -119,7 +119,7 @@ impl Setup {
         let plan = Plan {
             services: vec![service],
         };
-        let proxy = Proxy::start(plan, listeners, self.settings, report, write).unwrap();
+        let proxy = Proxy::start(plan, listeners, 1, self.settings, report, write).unwrap();
         let service = Service {
             proxy,
             address,

@@ -245,6 +245,7 @@ pub(crate) fn proxy(arguments: &[String]) -> Result<()> {
     let proxy = Proxy::start(
         plan,
         vec![vec![(SERVICE, listener)]],
+        1,
         settings,
         |_| {},
         |_| {},
