@@ -5,8 +5,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::firewall::run;
-use super::ruleset::{Position, Ruleset};
+use super::ruleset::{Position, Ruleset, run};
 use super::sources::{self, Limit, iptables_for};
 use super::{Case, Finding, backends, commands_hint};
 use chinthe_config::{Failure, Service};
@@ -51,7 +50,7 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
             )];
         }
     };
-    let ruleset = Ruleset::read();
+    let ruleset = case.ruleset();
     let mut findings = Vec::new();
     let mut is_obstructed = false;
     for service in services {
@@ -62,8 +61,8 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
             .flat_map(backends::addresses)
             .flatten()
             .collect();
-        let paths = sources::paths(case, &ruleset, service, &addresses);
-        findings.extend(sources::check(&ruleset, &service.name, &paths));
+        let paths = sources::paths(case, ruleset, service, &addresses);
+        findings.extend(sources::check(ruleset, &service.name, &paths));
         for obstruction in
             firewall.obstructions(&case.config, &case.identity.name, service, addresses)
         {
@@ -88,7 +87,7 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
             findings.push(Finding {
                 hint: commands_hint(
                     "to admit them from all sources",
-                    &commands(&ruleset, &obstruction),
+                    &commands(ruleset, &obstruction),
                 ),
                 ..case.finding(&problem)
             });

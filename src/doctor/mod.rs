@@ -6,7 +6,7 @@
 //! | `access` | whether the node's user can use files and commands, with the restrictions of the systemd `unit` |
 //! | `interfaces` | this node's address, the interfaces and subnets of the VIPs |
 //! | `ports` | the ports of services, admin server and cluster |
-//! | `firewall` | whether ufw, firewalld or nftables has these ports open |
+//! | `firewall` | whether the host's `ruleset` admits each `packet` to these ports |
 //! | `names` | whether the names of the seeds resolve |
 //! | `peers` | each other node: whether it runs, and whether datagrams pass in both directions |
 //! | `beacons` | whether the multicast advertisements of a holder arrive |
@@ -30,6 +30,7 @@ mod forwarding;
 mod interfaces;
 mod kernel;
 mod names;
+mod packet;
 mod peers;
 mod ports;
 mod ruleset;
@@ -42,6 +43,7 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::thread;
 
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
@@ -51,6 +53,7 @@ use chinthe_report::status::{Problem, ProblemText, Status};
 
 use self::names::HostWithLimit;
 use self::peers::Peer;
+use self::ruleset::Ruleset;
 use self::unit::Unit;
 
 /// How serious a finding is.
@@ -168,6 +171,7 @@ struct Case {
     daemon_hangs: bool,
     interfaces: Vec<Interface>,
     peers: Vec<Peer>,
+    ruleset: OnceLock<Ruleset>,
 }
 
 /// A hint with commands to copy, each on a line of its own.
@@ -202,6 +206,7 @@ impl Case {
             daemon_hangs,
             interfaces: config::interfaces::list(),
             peers: Vec::new(),
+            ruleset: OnceLock::new(),
             config,
             identity,
         };
@@ -217,6 +222,20 @@ impl Case {
     fn finding(&self, problem: &Problem) -> Finding {
         problem.describe(&self.identity.name).into()
     }
+
+    /// The host's firewall rules, which are read at the first call.
+    fn ruleset(&self) -> &Ruleset {
+        self.ruleset.get_or_init(Ruleset::read)
+    }
+
+    /// The interface through which a VIP's clients arrive; unknown with `announce = "route"`.
+    fn interface_of<'a>(&self, vip: &'a config::Vip) -> Option<&'a str> {
+        match vip.announce {
+            config::Announce::Arp => vip.interface.on(&self.identity.name).map(String::as_str),
+            config::Announce::Route => None,
+        }
+    }
+
     /// The VIPs that clients find by ARP or neighbour discovery on an interface of this host.
     fn vips_on_networks(&self) -> impl Iterator<Item = &config::Vip> {
         self.config
@@ -276,8 +295,6 @@ pub(crate) fn examine_additions(
     before: &Status,
 ) -> Result<Vec<Finding>, Failure> {
     let case = Case::new(file, config, Some(&before.node))?;
-    let mut ports = firewall::needed_ports(&case);
-    ports.retain(|(protocol, port)| !firewall::was_needed(before, protocol, *port));
     let is_added = |service: &&config::Service| {
         let known = before
             .services
@@ -300,9 +317,7 @@ pub(crate) fn examine_additions(
     };
     let forwarded: Vec<_> = case.config.services.iter().filter(is_added).collect();
     let mut findings = forwarding::check_firewall(&case, &forwarded);
-    if !ports.is_empty() {
-        findings.extend(firewall::check_ports(&case, &ports));
-    }
+    findings.extend(firewall::check_additions(&case, before));
     findings.retain(|finding| finding.level >= Level::Note);
     Ok(findings)
 }

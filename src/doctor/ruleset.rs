@@ -3,8 +3,7 @@
 //! Only the conditions in [`KEYWORDS`] are read. Any other word marks its rule as not understood.
 
 use std::collections::BTreeMap;
-
-use super::firewall::run;
+use std::process::Command;
 
 /// What a condition compares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,8 +17,10 @@ pub(super) enum Field {
     /// The input and the output interface.
     Interface,
     Exit,
-    /// A property with named values, such as the protocol `tcp` or the conntrack state `new`.
+    /// A property with named values, such as the protocol `tcp` or the address type `local`.
     Property,
+    /// The state, status or direction that conntrack assigns.
+    Conntrack,
 }
 
 /// The words that come before a value. Those without a field are no conditions.
@@ -29,7 +30,10 @@ const KEYWORDS: [(Option<Field>, &str); 10] = [
         "ip saddr,ip6 saddr,ct original ip saddr,ct original ip6 saddr,ether saddr,-s,--src-range,--match-set",
     ),
     (Some(Field::Destination), "ip daddr,ip6 daddr,-d"),
-    (Some(Field::Port), "tcp dport,th dport,--dport,--dports"),
+    (
+        Some(Field::Port),
+        "tcp dport,udp dport,th dport,--dport,--dports",
+    ),
     (
         Some(Field::OriginalDestination),
         "ct original ip daddr,ct original ip6 daddr,--ctorigdst",
@@ -42,17 +46,31 @@ const KEYWORDS: [(Option<Field>, &str); 10] = [
     (Some(Field::Exit), "oif,oifname,-o"),
     (
         Some(Field::Property),
-        "meta nfproto,meta l4proto,ip protocol,ip6 nexthdr,-p,fib daddr type,--dst-type",
+        "meta nfproto,meta l4proto,ip protocol,ip6 nexthdr,-p,fib daddr type,--dst-type,meta pkttype,--pkt-type",
     ),
     (
-        Some(Field::Property),
-        "ct state,ct status,ct direction,--ctstate,--state,meta pkttype,--pkt-type",
+        Some(Field::Conntrack),
+        "ct state,ct status,ct direction,--ctstate,--state",
     ),
     (None, "prefix,flags,level,group,comment,--comment,-m"),
 ];
 
-/// The header fields of these protocols occur in no TCP packet.
-const OTHER_PROTOCOLS: [&str; 7] = ["udp", "icmp", "icmpv6", "igmp", "sctp", "esp", "ah"];
+/// Whole conditions, each with the property that it tests. No ordinary packet is `forged`.
+const PHRASES: [(&str, &str); 4] = [
+    ("--tcp-flags FIN,SYN,RST,ACK SYN", "syn"),
+    ("tcp flags syn / fin,syn,rst,ack", "syn"),
+    // The default rules of ufw and firewalld for IPv6.
+    ("--rt-type 0", "forged"),
+    ("fib saddr . mark . iif oif missing", "forged"),
+];
+/// A condition on a header field of these protocols implies the protocol.
+const PROTOCOLS: [&str; 8] = ["tcp", "udp", "icmp", "icmpv6", "igmp", "sctp", "esp", "ah"];
+/// The statements of nftables that divert a packet, or change what later rules see.
+const OPAQUE_STATEMENTS: [&str; 8] = [
+    "dnat", "redirect", "tproxy", "queue", "fwd", "synproxy", "notrack", "xt",
+];
+/// The targets of iptables that change nothing that a [`Field`] reads.
+const HARMLESS_TARGETS: [&str; 5] = ["LOG", "NFLOG", "MARK", "CONNMARK", "TCPMSS"];
 /// A rule with one of these texts may depend on the client, even if it is not understood.
 const CLIENT_TEXTS: [&str; 6] = ["ip saddr", "ip6 saddr", "mark", "src", "source", "@"];
 
@@ -88,12 +106,22 @@ pub(super) struct Rule {
     pub(super) position: Position,
     pub(super) conditions: Vec<Condition>,
     pub(super) has_unknown_words: bool,
+    /// The effect of the rule is not understood.
+    pub(super) is_opaque: bool,
     pub(super) may_depend_on_client: bool,
     /// `None` for a rule that only logs or counts.
     pub(super) verdict: Option<Verdict>,
 }
 
 impl Rule {
+    fn require(&mut self, property: &str, is_negated: bool) {
+        self.conditions.push(Condition {
+            field: Field::Property,
+            values: vec![property.into()],
+            is_negated,
+        });
+    }
+
     pub(super) fn has_port(&self) -> bool {
         let is_port = |one: &Condition| matches!(one.field, Field::Port | Field::OriginalPort);
         self.conditions.iter().any(is_port)
@@ -105,13 +133,17 @@ pub(super) struct Chain {
     /// The hook of a base chain, such as `input`.
     pub(super) hook: Option<String>,
     pub(super) drops_by_default: bool,
-    is_of_iptables: bool,
+    pub(super) is_nat: bool,
+    pub(super) is_before_conntrack: bool,
+    /// The variant of iptables that has listed the chain.
+    pub(super) iptables: Option<&'static str>,
     pub(super) rules: Vec<Rule>,
 }
 
 #[derive(Default)]
 pub(super) struct Ruleset {
-    /// By family, table and name, as `nft` takes them.
+    /// By family, table and name, as `nft` takes them. For iptables-legacy, `legacy` follows the
+    /// family.
     pub(super) chains: BTreeMap<String, Chain>,
     /// False if no installed program has listed the rules.
     pub(super) is_listed: bool,
@@ -128,11 +160,14 @@ impl Ruleset {
             .map(Self::of_nftables)
             .unwrap_or_default();
         // nft(8) can't list all conditions of iptables, so these chains replace its versions.
-        for (program, table) in [
-            ("iptables-save", "ip filter"),
-            ("ip6tables-save", "ip6 filter"),
+        for (family, program) in [
+            ("ip", "iptables-legacy"),
+            ("ip6", "ip6tables-legacy"),
+            ("ip", "iptables"),
+            ("ip6", "ip6tables"),
         ] {
-            ruleset.add_iptables(table, &run(program, &[]).unwrap_or_default());
+            let listing = run(&format!("{program}-save"), &[]).unwrap_or_default();
+            ruleset.add_iptables(family, program, &listing);
         }
         ruleset
     }
@@ -146,12 +181,27 @@ impl Ruleset {
         let mut table = String::new();
         // The chain or set that the line belongs to.
         let mut block = String::new();
+        let mut is_ignored = false;
+        // The depth within chains that are a part of a rule. Such a rule jumps to an unknown chain.
+        let mut depth = 0;
         for (number, line) in (1..).zip(text.lines()) {
             let words = split_words(line);
             match words[..] {
                 [] => {}
-                ["table", family, name, ..] => table = format!("{family} {name}"),
-                _ if table.contains(" chinthe") => {}
+                ["table", family, name, ..] => {
+                    table = format!("{family} {name}");
+                    is_ignored = name.starts_with("chinthe");
+                }
+                ["flags", flags] if flags.contains("dormant") => is_ignored = true,
+                _ if is_ignored => {}
+                [.., "jump" | "goto", "{"] => {
+                    if depth == 0 {
+                        ruleset.add_rule(&table, &block, number, &words);
+                    }
+                    depth += 1;
+                }
+                ["}", ..] if depth > 0 => depth -= 1,
+                _ if depth > 0 => {}
                 ["chain", name, ..] => {
                     block = format!("{table} {name}");
                     ruleset.chains.entry(block.clone()).or_default();
@@ -161,10 +211,16 @@ impl Ruleset {
                 ["elements", "=", elements] => {
                     ruleset.sets.insert(block.clone(), elements.into());
                 }
-                ["type", _, "hook", hook, ..] => {
+                ["type", kind, "hook", hook, ..] => {
                     let chain = ruleset.chains.entry(block.clone()).or_default();
                     chain.hook = Some(hook.into());
                     chain.drops_by_default = line.contains("policy drop");
+                    chain.is_nat = kind == "nat";
+                    let is_early = |priority: &&str| {
+                        *priority == "raw"
+                            || priority.parse().is_ok_and(|number: i32| number <= -200)
+                    };
+                    chain.is_before_conntrack = words.iter().any(is_early);
                 }
                 ["comment" | "policy", ..] => {}
                 _ => match ruleset.sets.get_mut(&block) {
@@ -179,23 +235,32 @@ impl Ruleset {
     /// Whether `iptables-save` has listed the chain with this name.
     pub(super) fn is_of_iptables(&self, name: &str) -> bool {
         let chain = self.chains.get(name);
-        chain.is_some_and(|chain| chain.is_of_iptables)
+        chain.is_some_and(|chain| chain.iptables.is_some())
     }
 
-    fn add_iptables(&mut self, table: &str, listing: &str) {
-        let lines = (1..).zip(listing.lines());
-        for (number, line) in lines.skip_while(|(_, line)| *line != "*filter") {
+    fn add_iptables(&mut self, family: &str, program: &'static str, listing: &str) {
+        let variant = if listing.contains("(nf_tables)") {
+            ""
+        } else {
+            " legacy"
+        };
+        let mut table = String::new();
+        for (number, line) in (1..).zip(listing.lines()) {
+            if let Some(name) = line.strip_prefix('*') {
+                table = format!("{family}{variant} {name}");
+                self.is_listed = true;
+            }
             match &split_words(line.trim_start_matches(':'))[..] {
-                ["*filter"] => self.is_listed = true,
-                ["COMMIT"] => break,
                 ["-A", name, words @ ..] => {
-                    self.add_rule(table, &format!("{table} {name}"), number, words);
+                    self.add_rule(&table, &format!("{table} {name}"), number, words);
                 }
                 [name, policy, _counters] => {
                     let chain = Chain {
                         hook: (*policy != "-").then(|| name.to_lowercase()),
                         drops_by_default: *policy == "DROP",
-                        is_of_iptables: true,
+                        is_nat: table.ends_with(" nat"),
+                        is_before_conntrack: table.ends_with(" raw"),
+                        iptables: Some(program),
                         rules: Vec::new(),
                     };
                     self.chains.insert(format!("{table} {name}"), chain);
@@ -235,40 +300,48 @@ impl Ruleset {
 
     fn parse_rule<'a>(&self, table: &str, mut words: &'a [&'a str]) -> Rule {
         let text = words.join(" ");
-        let has_concatenation = words.contains(&".");
+        let is_of_iptables = text.starts_with(['-', '!']);
+        // A keyword is no condition within a concatenation, or after `set`.
+        let mut has_conditions = !words.contains(&".");
         let mut rule = Rule {
             may_depend_on_client: CLIENT_TEXTS.iter().any(|part| text.contains(part)),
             ..Rule::default()
         };
         while let [word, rest @ ..] = words {
-            rule.verdict = parse_verdict(table, words);
-            if rule.verdict.is_some() {
+            if let Some(property) = implied_property(words)
+                && !is_of_iptables
+            {
+                rule.require(property, false);
+            }
+            let is_target = ["-j", "-g"].contains(word);
+            if is_target || !is_of_iptables {
+                rule.verdict = parse_verdict(table, words);
+            }
+            if is_target || rule.verdict.is_some() {
                 break;
             }
-            // The usual test for a first packet.
-            if let ["--tcp-flags", "FIN,SYN,RST,ACK", "SYN", rest @ ..]
-            | ["tcp", "flags", "syn", "/", "fin,syn,rst,ack", rest @ ..] = words
-            {
+            rule.is_opaque |= matches!(words, [_, "daddr" | "dport", "set", ..]);
+            has_conditions &= *word != "set";
+            if let Some((property, is_negated, rest)) = parse_phrase(words) {
+                rule.require(property, is_negated);
                 words = rest;
-                continue;
-            }
-            let implied = match words {
-                ["ip", ..] | ["ct", _, "ip", ..] => Some("ipv4"),
-                ["ip6", ..] | ["ct", _, "ip6", ..] => Some("ipv6"),
-                _ => OTHER_PROTOCOLS.contains(word).then_some(*word),
-            };
-            rule.conditions.extend(implied.map(|value| Condition {
-                field: Field::Property,
-                values: vec![value.into()],
-                is_negated: false,
-            }));
-            let parsed = self.parse_condition(table, words);
-            if let Some((condition, rest)) = parsed.filter(|_| !has_concatenation) {
+            } else if has_conditions
+                && let Some((condition, rest)) = self.parse_condition(table, words)
+            {
+                // A module of iptables without options, such as `socket`, is a condition itself.
+                let has_options = strip_negation(rest)
+                    .1
+                    .first()
+                    .is_some_and(|next| next.starts_with("--"));
+                rule.has_unknown_words |=
+                    *word == "-m" && !has_options && !PROTOCOLS.contains(&words[1]);
                 rule.conditions.extend(condition);
                 words = rest;
             } else {
+                rule.is_opaque |= OPAQUE_STATEMENTS.contains(word);
                 rule.has_unknown_words |= !["counter", "log", ":", "src"].contains(word);
-                words = rest;
+                // A negated value implies no protocol.
+                words = rest.get(usize::from(*word == "!=")..).unwrap_or_default();
             }
         }
         rule
@@ -283,12 +356,20 @@ impl Ruleset {
         // iptables negates before the keyword, and nftables after it.
         let (is_negated_before, words) = strip_negation(words);
         let (field, words) = KEYWORDS.iter().find_map(|(field, keywords)| {
-            let is_next = |keyword: &Vec<&str>| words.starts_with(keyword);
-            let keyword = keywords.split(',').map(split_words).find(is_next)?;
-            Some((*field, &words[keyword.len()..]))
+            let rest = keywords
+                .split(',')
+                .find_map(|keyword| strip_words(words, keyword))?;
+            Some((*field, rest))
         })?;
         let (is_negated_after, words) = strip_negation(words);
         let (value, rest) = words.split_first()?;
+        // The keyword is a part of a longer expression, such as one with a mask.
+        if value.starts_with(['&', '|', '^', '<', '>'])
+            || ["set", "map"].contains(value)
+            || rest.first().is_some_and(|next| ["/", "|"].contains(next))
+        {
+            return None;
+        }
         // A timeout or a comment can follow an element.
         let values = self
             .elements(table, value)
@@ -314,12 +395,40 @@ impl Ruleset {
     }
 }
 
+/// The condition that nft(8) leaves out of its listing, because the next words imply it.
+fn implied_property<'a>(words: &[&'a str]) -> Option<&'a str> {
+    match words {
+        ["ip", ..] | ["ct", _, "ip", ..] | ["reject", "with", "icmp", ..] => Some("ipv4"),
+        ["ip6", ..] | ["ct", _, "ip6", ..] | ["reject", "with", "icmpv6", ..] => Some("ipv6"),
+        ["reject", "with", "tcp", ..] => Some("tcp"),
+        _ => words
+            .first()
+            .copied()
+            .filter(|word| PROTOCOLS.contains(word)),
+    }
+}
+
+/// Reads one of the [`PHRASES`]. Returns its property, its negation, and the remaining words.
+fn parse_phrase<'a>(words: &'a [&'a str]) -> Option<(&'static str, bool, &'a [&'a str])> {
+    let (is_negated, words) = strip_negation(words);
+    PHRASES
+        .iter()
+        .find_map(|(phrase, property)| Some((*property, is_negated, strip_words(words, phrase)?)))
+}
+
+/// The words after those of `prefix`, if they begin with these.
+fn strip_words<'a>(words: &'a [&'a str], prefix: &'a str) -> Option<&'a [&'a str]> {
+    prefix
+        .split(' ')
+        .try_fold(words, |rest, word| rest.strip_prefix(&[word]))
+}
+
 fn parse_verdict(table: &str, words: &[&str]) -> Option<Verdict> {
     Some(match words {
         ["accept", ..] | ["-j", "ACCEPT", ..] => Verdict::Accept,
         ["drop" | "reject", ..] | ["-j", "DROP" | "REJECT", ..] => Verdict::Drop,
         ["return", ..] | ["-j", "RETURN", ..] => Verdict::Return,
-        ["jump" | "-j", chain, ..] if !["LOG", "NFLOG"].contains(chain) => {
+        ["jump" | "-j", chain, ..] if !HARMLESS_TARGETS.contains(chain) => {
             Verdict::Jump(format!("{table} {chain}"))
         }
         ["goto" | "-g", chain, ..] => Verdict::Goto(format!("{table} {chain}")),
@@ -347,4 +456,17 @@ fn split_words(line: &str) -> Vec<&str> {
     };
     let words = line.split(is_separator).filter(|word| !word.is_empty());
     words.take_while(|word| !word.starts_with('#')).collect()
+}
+
+/// The output of a command that exists and succeeds.
+pub(super) fn run(program: &str, arguments: &[&str]) -> Option<String> {
+    let output = Command::new(program)
+        .args(arguments)
+        .env("LC_ALL", "C")
+        .output()
+        .ok()?;
+    output
+        .status
+        .success()
+        .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -5,92 +5,24 @@
 //! is a warning. If it depends on a rule that is not understood, it is a note.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
-use ipnet::IpNet;
-
+use super::packet::{Answer, Packet, network};
 use super::ruleset::{Condition, Field, Position, Rule, Ruleset, Verdict};
 use super::{Case, Finding, Level};
-use chinthe_config::{Announce, Service};
+use chinthe_config::Service;
 use chinthe_core::paths::addresses_at;
 use chinthe_privileged::forwarding::exit_towards;
 
 /// The kernel's limit for nested jumps.
 const MAX_DEPTH: usize = 16;
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
-    #[default]
-    No,
-    Maybe,
-    Yes,
-}
-
-/// The first packet of a client. `None` stands for an unknown value.
-#[derive(Clone, Copy, Default)]
-struct Packet<'a> {
-    interface: Option<&'a str>,
-    /// The interface toward the backend.
-    exit: Option<&'a str>,
-    frontend: Option<SocketAddr>,
-    destination: Option<SocketAddr>,
-    /// The packet is for the proxy, and so has no DNAT.
-    is_local: bool,
-}
-
 impl Packet<'_> {
-    /// Whether a field has this value; `None` if that is unknown.
-    fn has(&self, field: Field, value: &str) -> Option<bool> {
-        let has_port = |address: SocketAddr| {
-            let (first, last) = value.split_once(['-', ':']).unwrap_or((value, value));
-            let ports = first.parse::<u16>().ok()?..=last.parse().ok()?;
-            Some(ports.contains(&address.port()))
-        };
-        let has_name = |interface: &str| match value.strip_suffix(['*', '+']) {
-            Some(prefix) => interface.starts_with(prefix),
-            None => interface == value,
-        };
-        Some(match field {
-            Field::Source => network(value)?.prefix_len() == 0,
-            Field::Destination => network(value)?.contains(&self.destination?.ip()),
-            Field::OriginalDestination => network(value)?.contains(&self.frontend?.ip()),
-            Field::Port => has_port(self.destination?)?,
-            Field::OriginalPort => has_port(self.frontend?)?,
-            Field::Interface => value != "lo" && has_name(self.interface?),
-            Field::Exit => has_name(self.exit?),
-            Field::Property => match value.to_lowercase().as_str() {
-                "tcp" | "6" | "new" | "original" | "host" | "unicast" => true,
-                "ipv4" => self.frontend?.is_ipv4(),
-                "ipv6" => self.frontend?.is_ipv6(),
-                "local" => self.is_local,
-                "dnat" => !self.is_local,
-                "&" => return None,
-                _ => false,
-            },
-        })
-    }
-
-    fn meets(&self, condition: &Condition) -> Answer {
-        let results = condition
-            .values
-            .iter()
-            .map(|value| self.has(condition.field, value));
-        let results: BTreeSet<_> = results.collect();
-        let has_value = results.contains(&Some(true));
-        if !has_value && results.contains(&None) {
-            Answer::Maybe
-        } else if has_value == condition.is_negated {
-            Answer::No
-        } else {
-            Answer::Yes
-        }
-    }
-
     /// Whether a rule applies if the source fits, and its condition for the source. Another
     /// interface counts as a source in a rule for this port.
     fn meets_rule<'a>(&self, rule: &'a Rule) -> (Answer, Option<&'a Condition>) {
         let mut applies = if rule.has_unknown_words {
-            Answer::Maybe
+            Answer::Unknown
         } else {
             Answer::Yes
         };
@@ -197,7 +129,7 @@ impl<'a> Sources<'a> {
                     self.drop_others(certainty);
                 }
                 (Verdict::Drop, None) if !rule.may_depend_on_client => {}
-                (Verdict::Drop, _) => self.drop_others(Answer::Maybe),
+                (Verdict::Drop, _) => self.drop_others(Answer::Unknown),
                 (_, Some(false)) => {
                     self.allowed.extend(named);
                     self.has_rule_for_port |= rule.has_port();
@@ -214,7 +146,7 @@ impl<'a> Sources<'a> {
 
     fn drop_others(&mut self, certainty: Answer) {
         let certainty = if self.may_have_accepted {
-            Answer::Maybe
+            Answer::Unknown
         } else {
             certainty
         };
@@ -230,25 +162,6 @@ impl<'a> Sources<'a> {
 pub(super) fn final_rule<'a>(ruleset: &'a Ruleset, chain: &str) -> Option<&'a Position> {
     let end = Sources::default().collect(ruleset, chain, &Packet::default(), Answer::Yes, 0);
     end.map(|(_, position)| position)
-}
-
-/// The last rule of a chain that drops particular sources, itself or by a jump to a blocklist.
-pub(super) fn last_blocking_rule<'a>(ruleset: &'a Ruleset, chain: &str) -> Option<&'a Position> {
-    let drops_sources = |rule: &Rule| {
-        let is_source =
-            |condition: &Condition| condition.field == Field::Source && !condition.is_negated;
-        rule.verdict == Some(Verdict::Drop) && rule.conditions.iter().any(is_source)
-    };
-    let blocks = |rule: &&Rule| match &rule.verdict {
-        Some(Verdict::Jump(name)) => ruleset.chains.get(name).is_some_and(|next| {
-            let drops_all =
-                |rule: &Rule| rule.verdict == Some(Verdict::Drop) && rule.conditions.is_empty();
-            next.rules.iter().any(drops_sources) && !next.rules.iter().any(drops_all)
-        }),
-        _ => drops_sources(rule),
-    };
-    let last = ruleset.chains.get(chain)?.rules.iter().rfind(blocks)?;
-    Some(&last.position)
 }
 
 /// The two ways to limit the sources.
@@ -280,6 +193,7 @@ impl<'a> Path<'a> {
             frontend: Some(frontend),
             destination: Some(destination),
             is_local: destination == frontend,
+            ..Packet::default()
         };
         Self {
             frontend,
@@ -304,7 +218,7 @@ impl<'a> Path<'a> {
             forward,
             ..
         } = self;
-        let may_limit = forward.drops_others == Answer::Maybe;
+        let may_limit = forward.drops_others == Answer::Unknown;
         let level = |is_certain: bool| {
             if is_certain && !may_limit {
                 Level::Warning
@@ -346,8 +260,7 @@ pub(super) fn paths<'a>(
 ) -> Vec<Path<'a>> {
     let mut paths = Vec::new();
     for (vip, ip) in case.vip_addresses() {
-        let interface = vip.interface.on(&case.identity.name).map(String::as_str);
-        let interface = interface.filter(|_| vip.announce == Announce::Arp);
+        let interface = case.interface_of(vip);
         for frontend in addresses_at(ip, &service.listen) {
             let usable = backends
                 .iter()
@@ -402,7 +315,13 @@ pub(super) fn example(
     let ip = backend.ip();
     let port = backend.port();
     let is_of_iptables = ruleset.is_of_iptables(chain);
-    let is_of_ufw = is_of_iptables && ruleset.chains.contains_key("ip filter ufw-user-forward");
+    let table = if chain.contains(" legacy ") {
+        "ip legacy filter"
+    } else {
+        "ip filter"
+    };
+    let filter_chain = |name| ruleset.chains.get(&format!("{table} {name}"));
+    let is_of_ufw = is_of_iptables && filter_chain("ufw-user-forward").is_some();
     let is_allowlist = limit == Limit::Allowlist;
     let mut lines = Vec::new();
     if is_of_ufw {
@@ -410,11 +329,7 @@ pub(super) fn example(
         if is_allowlist {
             lines.push(format!("sudo ufw route delete allow {to}"));
             lines.push(format!("sudo ufw route allow from NETWORK {to}"));
-            if ruleset
-                .chains
-                .get("ip filter FORWARD")
-                .is_some_and(|forward| !forward.drops_by_default)
-            {
+            if filter_chain("FORWARD").is_some_and(|forward| !forward.drops_by_default) {
                 lines.push(format!("sudo ufw route deny {to}"));
             }
         } else {
@@ -469,11 +384,6 @@ fn covers(sources: &BTreeSet<&str>, source: &str) -> bool {
 
 fn is_loopback(source: &str) -> bool {
     source == "lo" || network(source).is_some_and(|network| network.addr().is_loopback())
-}
-
-fn network(text: &str) -> Option<IpNet> {
-    let address = text.parse::<IpAddr>().map(IpNet::from);
-    address.ok().or_else(|| text.parse().ok())
 }
 
 #[cfg(test)]
