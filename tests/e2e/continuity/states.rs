@@ -14,6 +14,7 @@ use socket2::{Domain, Socket, Type};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
+use crate::support::nftables::await_rest;
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::reload::{change, file, tell, with};
@@ -530,6 +531,7 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
     ha1.stop_daemon()?;
     cluster.await_only("ha2")?;
     cluster.assert_state(&ABSENT)?;
+    await_rest(&cluster.0, Duration::from_secs(2))?;
     ha1.cont()?;
     assert_reset(&open.at_other_ports);
     let (of_programs, of_service) = open.lasting.split_at(2 * VIPS.len());

@@ -1,5 +1,6 @@
 //! What chinthe does to its host: addresses, routes, interfaces and firewall rules.
 
+mod at_rest;
 mod fence;
 mod firewall;
 mod foreign_addresses;
@@ -23,5 +24,6 @@ pub(crate) const TESTS: &[&[Test]] = &[
     neighbours::TESTS,
     many_addresses::TESTS,
     firewall::TESTS,
+    at_rest::TESTS,
     rulesets::TESTS,
 ];

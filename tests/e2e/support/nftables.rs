@@ -1,10 +1,14 @@
-//! Finds and deletes the fence's table, as nft(8) does.
+//! Finds and deletes the fence's table, as nft(8) does, and counts the ruleset's transactions.
 
 use std::io;
+use std::time::{Duration, Instant};
 
-use chinthe_lab::Machine;
+use chinthe_lab::{Lab, Machine, Node};
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
+
+use crate::support::harness::Outcome;
+use crate::support::scene::WAIT_TIMEOUT;
 
 /// The fence's table (family netdev).
 const TABLE: &[u8] = b"chinthe\0";
@@ -13,6 +17,7 @@ const NETDEV: u8 = 5;
 const NF_TABLES: u16 = 10;
 const GET_TABLE: u16 = NF_TABLES << 8 | 1;
 const DELETE_TABLE: u16 = NF_TABLES << 8 | 2;
+const GET_GENERATION: u16 = NF_TABLES << 8 | 16;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
 const ERROR: u16 = 2;
@@ -22,7 +27,7 @@ const ACKNOWLEDGE: u16 = 4;
 /// Whether the machine's kernel has the table.
 pub(crate) fn has_table(machine: &Machine) -> io::Result<bool> {
     match ask(machine, message(GET_TABLE, REQUEST, true)) {
-        Ok(()) => Ok(true),
+        Ok(_) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
         Err(error) => Err(error),
     }
@@ -35,7 +40,30 @@ pub(crate) fn delete_table(machine: &Machine) -> io::Result<()> {
         message(DELETE_TABLE, REQUEST | ACKNOWLEDGE, true),
         message(BATCH_END, REQUEST, false),
     ];
-    ask(machine, batch.concat())
+    ask(machine, batch.concat()).map(drop)
+}
+
+/// The generation number of the machine's ruleset, which each transaction increases.
+pub(crate) fn generation(machine: &Machine) -> io::Result<u32> {
+    let answer = ask(machine, message(GET_GENERATION, REQUEST, false))?;
+    Ok(u32::from_be_bytes([24, 25, 26, 27].map(|at| answer[at])))
+}
+
+/// Waits until no node has committed a transaction for `period`.
+pub(crate) fn await_rest(lab: &Lab, period: Duration) -> Outcome {
+    let read = |node: &Node| generation(node.machine()).expect("the kernel has nf_tables");
+    let mut known = Vec::new();
+    let mut since = Instant::now();
+    Ok(
+        lab.wait_for("a time without transactions", WAIT_TIMEOUT + period, || {
+            let current: Vec<_> = lab.nodes().iter().map(read).collect();
+            if current != known {
+                known = current;
+                since = Instant::now();
+            }
+            since.elapsed() >= period
+        })?,
+    )
 }
 
 fn message(kind: u16, flags: u16, names_table: bool) -> Vec<u8> {
@@ -58,7 +86,7 @@ fn message(kind: u16, flags: u16, names_table: bool) -> Vec<u8> {
 }
 
 /// Sends a request in the machine's network namespace. Returns the first answer.
-fn ask(machine: &Machine, request: Vec<u8>) -> io::Result<()> {
+fn ask(machine: &Machine, request: Vec<u8>) -> io::Result<Vec<u8>> {
     machine.namespace().within(move || {
         let socket = socket(AddressFamily::NETLINK, SocketType::RAW, Some(NETFILTER))?;
         sendto(
@@ -74,7 +102,7 @@ fn ask(machine: &Machine, request: Vec<u8>) -> io::Result<()> {
         if kind == ERROR && code != 0 {
             Err(io::Error::from_raw_os_error(-code))
         } else {
-            Ok(())
+            Ok(answer.into())
         }
     })
 }
