@@ -379,7 +379,7 @@ impl WorkerHandle {
 /// Finds the connects since the last look, at no cost for the workers.
 #[derive(Debug)]
 pub struct ConnectWatch {
-    /// Number of connects by service, worker and bucket. New services are appended.
+    /// Number of connects by service, worker and bucket.
     seen: Vec<u64>,
 }
 
@@ -409,8 +409,8 @@ impl ConnectWatch {
         self.seen.resize(connects.len(), 0);
         let mut new = Vec::new();
         for (seen, (service, count, latest)) in self.seen.iter_mut().zip(connects) {
-            if *seen != count {
-                *seen = count;
+            // The count falls if a new service has got the entry of a removed one.
+            if std::mem::replace(seen, count) < count {
                 new.push((service, latest));
             }
         }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
 use crate::counters::streak::SharedStreak;
@@ -15,31 +16,59 @@ use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex, ServicePlan};
 use chinthe_core::{EndpointId, PoolTarget, Pools, ServiceId, Time};
 
-/// All services since the start of the process.
+/// The services of the plan, and removed ones whose entries no new service has needed yet.
 ///
 /// A removed service stays in the table without backends, because its open connections still refer
-/// to it.
+/// to it. After the last one has ended, the next new service gets its entry.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
-    services: Vec<ServicePlan>,
-    shared: Vec<Arc<SharedService>>,
-    sources: Vec<Arc<SourceCounts>>,
+    /// Ordered by [`ServiceIndex`].
+    entries: Vec<Entry>,
     /// Each address of a backend, also removed ones that have open connections.
     endpoints: BTreeMap<EndpointId, SharedEndpoint>,
-    /// Since when each service has had neither a usable nor an unchecked backend.
-    unserved_since: Vec<Option<Time>>,
     pools_version: u64,
     /// One entry per worker.
     pub(crate) counters: Vec<Arc<WorkerCounters>>,
 }
 
-/// What one worker needs of a plan. All vectors are ordered by [`ServiceIndex`].
+#[derive(Debug)]
+struct Entry {
+    plan: ServicePlan,
+    shared: Arc<SharedService>,
+    sources: Arc<SourceCounts>,
+    /// Since when the service has had neither a usable nor an unchecked backend.
+    unserved_since: Option<Time>,
+    /// Each [`WorkerPlan`] in which the service accepts clients has a clone.
+    accepting: Arc<()>,
+}
+
+impl Entry {
+    fn new(plan: ServicePlan, shared: Arc<SharedService>) -> Self {
+        Self {
+            plan,
+            shared,
+            sources: Arc::default(),
+            unserved_since: None,
+            accepting: Arc::default(),
+        }
+    }
+
+    /// Whether the service has no connection, and no worker can accept one for it any more.
+    fn is_unused(&mut self) -> bool {
+        // Unlike `strong_count`, `get_mut` makes the workers' last connections visible.
+        Arc::get_mut(&mut self.accepting).is_some() && self.shared.connections.open() == 0
+    }
+}
+
+/// What one worker needs of a plan. Its public vectors are ordered by [`ServiceIndex`].
 #[derive(Debug)]
 pub(crate) struct WorkerPlan {
     pub(crate) services: Vec<ServicePlan>,
     pub(crate) shared: Vec<Arc<SharedService>>,
     pub(crate) sources: Vec<Arc<SourceCounts>>,
     pub(crate) counters: Arc<WorkerCounters>,
+    /// See [`Entry::accepting`].
+    _accepting: Vec<Arc<()>>,
 }
 
 /// What all workers share of one service.
@@ -71,34 +100,58 @@ impl ServiceTable {
 
     /// Replaces the plan. Returns one [`WorkerPlan`] per worker.
     pub(crate) fn replan(&mut self, plan: Plan) -> Vec<WorkerPlan> {
-        for service in &mut self.services {
-            service.backends.clear();
+        for entry in &mut self.entries {
+            entry.plan.backends.clear();
         }
+        let mut accepting = Vec::new();
+        let mut new_services = Vec::new();
         for service in plan.services {
-            match self.index_of(service.id) {
-                Some(index) => self.services[index.position()] = service,
-                None => self.services.push(service),
+            if let Some(index) = self.index_of(service.id) {
+                let entry = &mut self.entries[index.position()];
+                entry.plan = service;
+                accepting.push(Arc::clone(&entry.accepting));
+            } else {
+                new_services.push(service);
             }
         }
-        self.shared.resize_with(self.services.len(), Arc::default);
-        self.sources.resize_with(self.services.len(), Arc::default);
-        self.unserved_since.resize(self.services.len(), None);
+        let mut added = Vec::new();
+        for service in new_services {
+            let index = self.add(service);
+            accepting.push(Arc::clone(&self.entries[index.position()].accepting));
+            added.push(index);
+        }
+        let entries = || self.entries.iter();
+        let services: Vec<ServicePlan> = entries().map(|entry| entry.plan.clone()).collect();
         for counters in &mut self.counters {
-            *counters = Arc::new(counters.for_services(&self.services));
+            *counters = Arc::new(counters.for_services(&services, &added));
         }
         let worker_plan = |counters: &Arc<WorkerCounters>| WorkerPlan {
-            services: self.services.clone(),
-            shared: self.shared.clone(),
-            sources: self.sources.clone(),
+            services: services.clone(),
+            shared: entries().map(|entry| Arc::clone(&entry.shared)).collect(),
+            sources: entries().map(|entry| Arc::clone(&entry.sources)).collect(),
             counters: Arc::clone(counters),
+            _accepting: accepting.clone(),
         };
         self.counters.iter().map(worker_plan).collect()
     }
 
+    /// Gives a new service an unused entry, or else a new one.
+    fn add(&mut self, service: ServicePlan) -> ServiceIndex {
+        let Some(position) = self.entries.iter_mut().position(Entry::is_unused) else {
+            self.entries.push(Entry::new(service, Arc::default()));
+            return ServiceIndex::at(self.entries.len() - 1);
+        };
+        // A worker that still has the previous plan can admit a waiting client of the new service.
+        // Both plans therefore have to count in the same place.
+        let shared = Arc::clone(&self.entries[position].shared);
+        shared.turns.store(0, Relaxed);
+        self.entries[position] = Entry::new(service, shared);
+        ServiceIndex::at(position)
+    }
+
     pub(crate) fn index_of(&self, id: ServiceId) -> Option<ServiceIndex> {
-        self.services
-            .iter()
-            .position(|service| service.id == id)
+        self.ids()
+            .position(|other| other == id)
             .map(ServiceIndex::at)
     }
 
@@ -114,12 +167,12 @@ impl ServiceTable {
     pub(crate) fn pool_table(&mut self, mut pools: Pools) -> PoolTable {
         self.remove_unused_endpoints();
         let mut balanced = Vec::new();
-        for position in 0..self.services.len() {
+        for position in 0..self.entries.len() {
             let pool = pools
-                .remove(&self.services[position].id)
+                .remove(&self.entries[position].plan.id)
                 .unwrap_or_default();
             let mut pool = BalancedPool::new(pool, |target| self.load(target));
-            let since = &mut self.unserved_since[position];
+            let since = &mut self.entries[position].unserved_since;
             *since = pool.is_unserved().then(|| since.unwrap_or(now()));
             pool.unserved_since = *since;
             balanced.push(pool);
@@ -148,6 +201,6 @@ impl ServiceTable {
 
     /// Ids of all services, ordered by [`ServiceIndex`].
     pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> {
-        self.services.iter().map(|service| service.id)
+        self.entries.iter().map(|entry| entry.plan.id)
     }
 }

@@ -16,7 +16,7 @@ use chinthe_core::{BackendId, EndpointId, ServiceId};
 /// All counters since the start of the process, summed over the workers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Counters {
-    /// Includes removed services, whose last connections may still be open.
+    /// Includes a removed service at least until its last connection has ended.
     pub services: BTreeMap<ServiceId, ServiceCounters>,
     /// The backends of the current plan.
     pub backends: BTreeMap<BackendId, BackendCounters>,

@@ -78,13 +78,17 @@ impl TargetCounters {
 }
 
 impl WorkerCounters {
-    /// The counters for the next plan. `services` are ordered by [`ServiceIndex`].
-    pub(crate) fn for_services(&self, services: &[ServicePlan]) -> Self {
+    /// The counters for the next plan. `services` are ordered by [`ServiceIndex`]. The `added` ones
+    /// begin at zero.
+    pub(crate) fn for_services(&self, services: &[ServicePlan], added: &[ServiceIndex]) -> Self {
         let mut next = Self {
             services: self.services.clone(),
             backends: BTreeMap::new(),
         };
         next.services.resize_with(services.len(), Arc::default);
+        for index in added {
+            next.services[index.position()] = Arc::default();
+        }
         for id in services.iter().flat_map(|service| &service.backends) {
             next.backends
                 .insert(*id, self.backends.get(id).cloned().unwrap_or_default());

@@ -69,8 +69,8 @@ impl Plan {
     }
 }
 
-/// Position of a service in the table and in everything that a worker keeps per service. It never
-/// changes.
+/// Position of a service in the table and in everything that a worker keeps per service. It stays
+/// the same while the service is in the plan or has connections.
 ///
 /// 32 bits keep connections small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -240,3 +240,31 @@ fn a_new_service_is_served_and_open_connections_of_a_removed_service_continue() 
         "the removed service still counts"
     );
 }
+
+#[test]
+fn new_services_replace_the_removed_ones_that_have_no_connections() {
+    let echo = Backend::echo();
+    let named = Backend::greeting("named");
+    let service = Service::start(&[(echo.address, 1)]);
+    let mut open = service.connect();
+    exchange_byte(&mut open);
+    let mut previous = (SERVICE, service.address);
+    for id in (100..120).map(ServiceId) {
+        let bind = |socket: &socket2::Socket, address: SocketAddr| socket.bind(&address.into());
+        let listener = listen((Ipv4Addr::LOCALHOST, 0).into(), 16, None, bind).unwrap();
+        let address = listener.local_addr().unwrap().as_socket().unwrap();
+        let (plan, pools) = plan(id, &[(id.0, named.address)], LONG_TIMEOUTS, None);
+        let listeners = Listeners {
+            opened: vec![vec![(id, listener)]],
+            closed: vec![std::mem::replace(&mut previous, (id, address))],
+        };
+        service.proxy.replan(plan, pools, listeners);
+        assert_eq!(read_to_end(&mut connect(address)), "named");
+        wait_until(|| service.counters().services[&id].active == 0);
+        assert_eq!(service.counters().services[&id].connections, 1);
+    }
+    // The service with the open connection, the present one, and the one before it.
+    assert_eq!(service.counters().services.len(), 3);
+    exchange_byte(&mut open);
+    wait_until(|| service.service_counters().bytes.received == 2);
+}
