@@ -19,10 +19,10 @@
 //!    kernel (`socket`). It reads nothing more until the last piece is written, so a slow reader
 //!    slows its sender down.
 //! 4. An end of stream ends one direction; the other one goes on. A reset ends both and is passed
-//!    on as a reset, or as an end of stream if the other side has not acknowledged all bytes yet.
+//!    on as a reset. A stream that the proxy cuts ends with a reset, too.
 //! 5. Timeouts count the time without a byte in either direction, as in `HAProxy`'s TCP mode. After
 //!    the client timeout the backend receives an end of stream and may still answer. After the
-//!    server timeout both sides are closed.
+//!    server timeout both sides are closed. A timeout that drops data resets both sides.
 //!
 //! A UDP service has a session for each client instead of a connection.
 //!

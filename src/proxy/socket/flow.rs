@@ -215,7 +215,7 @@ impl Flow {
                     self.unsent = Some(Box::new(Unsent::Bytes { bytes, written: 0 }));
                 }
             }
-            Read::CloseReason | Read::Reset => self.state = FlowState::Ending,
+            Read::EndOfStream | Read::Reset => self.state = FlowState::Ending,
             Read::WouldBlock => {}
         }
     }
@@ -252,7 +252,13 @@ impl Flow {
                     }));
                 }
             }
-            Read::CloseReason | Read::Reset => {
+            Read::EndOfStream => {
+                // At the mark of urgent data a splice reports the end although more data follows.
+                // Only a read can tell the difference.
+                self.method = Method::default();
+                pipes.give_back(pipe);
+            }
+            Read::Reset => {
                 self.state = FlowState::Ending;
                 pipes.give_back(pipe);
             }

@@ -66,7 +66,7 @@ pub(crate) enum Read {
         count: usize,
         last: bool,
     },
-    CloseReason,
+    EndOfStream,
     /// No data yet.
     WouldBlock,
     /// The connection has failed.
@@ -200,7 +200,7 @@ impl Side {
     pub(crate) fn read(&mut self, buffer: &mut [u8]) -> Read {
         let capacity = buffer.len();
         match retry(|| Ok(rustix::net::recv(&self.socket, &mut *buffer, RecvFlags::empty())?.1)) {
-            Ok(0) => Read::CloseReason,
+            Ok(0) => Read::EndOfStream,
             Ok(count) => {
                 let is_empty = count < capacity && !self.has_urgent_data;
                 // With an error pending, only another read can tell whether an end of stream or a
@@ -226,7 +226,7 @@ impl Side {
                 SPLICE,
             )?)
         }) {
-            Ok(0) => Read::CloseReason,
+            Ok(0) => Read::EndOfStream,
             Ok(count) => Read::Bytes { count, last: false },
             Err(error) => self.read_error(&error),
         }
@@ -316,10 +316,6 @@ impl Side {
     /// and unread data is discarded up to a limit.
     pub(crate) fn close_gracefully(self) {
         let _ = self.socket.shutdown(Shutdown::Write);
-        self.discard_unread_data();
-    }
-
-    fn discard_unread_data(&self) {
         let mut discarded = [MaybeUninit::<u8>::uninit(); 4096];
         for _ in 0..MAX_DISCARDING_READS {
             match rustix::net::recv(&self.socket, &mut discarded[..], RecvFlags::empty()) {
@@ -329,28 +325,10 @@ impl Side {
         }
     }
 
-    /// Closes the socket with a reset if the peer has acknowledged everything, and gracefully
-    /// otherwise. A reset would destroy the data in the send buffer.
-    pub(crate) fn close_with_reset(self) {
-        match unacknowledged_bytes(&self.socket) {
-            Ok(0) => self.reset(),
-            Ok(_) | Err(_) => self.close_gracefully(),
-        }
-    }
-
-    /// Closes a backend's side, whose local port must be free for the next connection: after an end
-    /// of stream, the kernel sends the reset as soon as the backend has acknowledged everything.
-    pub(crate) fn close_and_free_port(self) {
-        match unacknowledged_bytes(&self.socket) {
-            Ok(0) => self.reset(),
-            Ok(_) | Err(_) => {
-                reset_after_end_of_stream(&self.socket);
-                // Only closing the socket sends the end of stream. If it were sent earlier, the
-                // backend could answer with its own before the socket is closed, which leads to
-                // TIME_WAIT.
-                self.discard_unread_data();
-            }
-        }
+    /// Whether data is still on its way to the peer. A reset would destroy it.
+    pub(crate) fn is_delivering(&self) -> bool {
+        let is_open = !self.is_reset && !self.has_error;
+        is_open && unacknowledged_bytes(&self.socket).is_ok_and(|bytes| bytes > 0)
     }
 
     /// Closes the socket with a reset.
@@ -378,25 +356,6 @@ pub(crate) fn reset(socket: TcpStream) {
     // Cannot fail on an open socket.
     let _ = SockRef::from(&socket).set_linger(Some(Duration::ZERO));
     drop(socket);
-}
-
-/// Skips the states `FIN_WAIT2` and `TIME_WAIT` after `socket` is closed.
-#[allow(unsafe_code)]
-fn reset_after_end_of_stream(socket: &TcpStream) {
-    let seconds: libc::c_int = -1;
-    let size = size_of_val(&seconds) as libc::socklen_t;
-    // SAFETY: `TCP_LINGER2` reads one `int` through the pointer, which is valid for it. The
-    // descriptor stays open while `socket` is borrowed. A failure only means that the port is in
-    // use for longer.
-    unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_LINGER2,
-            (&raw const seconds).cast(),
-            size,
-        );
-    }
 }
 
 #[allow(unsafe_code)]

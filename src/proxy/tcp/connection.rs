@@ -379,7 +379,8 @@ impl Connection {
                     self.client.send_keepalives(time);
                     relay.backend.send_keepalives(time);
                 }
-                let outcome = relay.check_timeouts(context.timeouts(self.service), now);
+                let outcome =
+                    relay.check_timeouts(&self.client, context.timeouts(self.service), now);
                 if outcome == Outcome::Continue {
                     self.exchange = Exchange::Ends(
                         self.exchange
@@ -409,7 +410,7 @@ impl Connection {
             Stage::Queued(queued) => Some(self.queue_deadline(queued, context)),
             Stage::AwaitingVerdict { retry_at, .. } => Some(*retry_at),
             Stage::Relaying(relay) => {
-                let timeout = relay.deadline(context.timeouts(self.service));
+                let timeout = relay.deadline(context.timeouts(self.service), context.now);
                 let needs_keepalive =
                     !self.has_keepalive && context.keepalive(self.service).is_some();
                 Some(if needs_keepalive {
@@ -468,30 +469,35 @@ impl Connection {
         }
         counters.active.subtract_one();
         context.remove_connection(self.service);
+        let close_unserved = if end == CloseReason::Cut {
+            Side::reset
+        } else {
+            Side::close_gracefully
+        };
         match self.stage {
             Stage::Accepted => self.client.reset(),
             Stage::Connecting(connecting) => {
                 if let Some(attempt) = connecting.attempt {
                     attempt.abandon();
                 }
-                self.client.close_gracefully();
+                close_unserved(self.client);
             }
             Stage::Queued(queued) => {
                 context
                     .backend_queue(self.service)
                     .leave(queued.ticket, &queued.demand);
                 counters.waiting.subtract_one();
-                self.client.close_gracefully();
+                close_unserved(self.client);
             }
             Stage::AwaitingVerdict { .. } => {
                 counters.waiting.subtract_one();
-                self.client.close_gracefully();
+                close_unserved(self.client);
             }
             Stage::Relaying(relay) => {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
-                relay.close(self.client, ending, self.reply);
+                relay.close(self.client, end, ending, self.reply);
             }
         }
         context.serve_backend_queue(self.service);

@@ -13,6 +13,10 @@ use crate::socket::side::Side;
 use chinthe_config::Timeouts;
 use chinthe_core::{EndpointId, Time};
 
+/// The shortest time between two checks whether a client has acknowledged its last bytes. epoll has
+/// no event for that.
+const DELIVERY_POLL: Duration = Duration::from_millis(5);
+
 /// The backend's side of a connection, and the data in both directions.
 #[derive(Debug)]
 pub(crate) struct Relay {
@@ -107,8 +111,8 @@ impl Relay {
                 self.counters.streak.end();
             }
         }
-        let outcome = if self.upload.is_done() && self.download.is_done() {
-            Outcome::Close(CloseReason::Closed)
+        let outcome = if self.is_done() {
+            self.finish(client)
         } else if up.has_more || down.has_more {
             Outcome::Continue
         } else {
@@ -123,6 +127,20 @@ impl Relay {
         )
     }
 
+    fn is_done(&self) -> bool {
+        self.upload.is_done() && self.download.is_done()
+    }
+
+    /// Decides the outcome after both directions have ended. Servers often send an error message
+    /// and then a reset, so the client gets the reset only after all bytes before it.
+    fn finish(&self, client: &Side) -> Outcome {
+        if self.backend.is_reset && client.is_delivering() {
+            Outcome::Wait
+        } else {
+            Outcome::Close(CloseReason::Closed)
+        }
+    }
+
     /// Whether the proxy waits for the client, and whether for the backend: for data, or until it
     /// accepts what was sent.
     fn awaits(&self) -> (bool, bool) {
@@ -132,8 +150,20 @@ impl Relay {
     }
 
     /// Applies the timeouts that have expired, if any.
-    pub(crate) fn check_timeouts(&mut self, timeouts: &Timeouts, now: Time) -> Outcome {
+    pub(crate) fn check_timeouts(
+        &mut self,
+        client: &Side,
+        timeouts: &Timeouts,
+        now: Time,
+    ) -> Outcome {
         let idle = now.since(self.last_activity);
+        if self.is_done() {
+            return if idle < timeouts.client {
+                self.finish(client)
+            } else {
+                Outcome::Close(CloseReason::Closed)
+            };
+        }
         let (awaits_client, awaits_backend) = self.awaits();
         if idle >= timeouts.server && (awaits_backend || !awaits_client) {
             let is_client_silent = awaits_client && idle >= timeouts.client;
@@ -155,7 +185,11 @@ impl Relay {
     }
 
     /// When [`check_timeouts`](Self::check_timeouts) must be called.
-    pub(crate) fn deadline(&self, timeouts: &Timeouts) -> Time {
+    pub(crate) fn deadline(&self, timeouts: &Timeouts, now: Time) -> Time {
+        if self.is_done() {
+            // The pauses grow, so that a client that doesn't read costs little.
+            return now + DELIVERY_POLL.max(now.since(self.last_activity) / 8);
+        }
         let timeout = match self.awaits() {
             (true, true) => timeouts.client.min(timeouts.server),
             (true, false) => timeouts.client,
@@ -178,8 +212,8 @@ impl Relay {
         self.counters.load.open()
     }
 
-    /// Closes both sides. A reset is passed on.
-    pub(crate) fn close(self, client: Side, ending: Ending, reply: Reply) {
+    /// Closes both sides. A reset is passed on, and a stream that is cut ends with one.
+    pub(crate) fn close(self, client: Side, end: CloseReason, ending: Ending, reply: Reply) {
         self.counters.backend.count_ending(ending);
         if reply == Reply::Awaited {
             self.counters.count_unanswered();
@@ -188,17 +222,26 @@ impl Relay {
         self.counters.load.remove_one();
         match (client.is_reset, self.backend.is_reset) {
             (true, true) => {}
-            (true, false) => self.backend.close_and_free_port(),
-            (false, true) => client.close_with_reset(),
-            (false, false) if self.upload.is_done() && self.download.is_done() => {
+            (true, false) => self.backend.reset(),
+            (false, true) => client.reset(),
+            (false, false) if self.is_done() => {
                 if !client.has_ended() {
                     // After the client's timeout, the proxy has not read what the client sent.
                     client.close_gracefully();
                 }
             }
             (false, false) => {
-                client.close_gracefully();
-                self.backend.close_gracefully();
+                let is_timeout =
+                    matches!(end, CloseReason::ClientTimeout | CloseReason::ServerTimeout);
+                let is_idle =
+                    is_timeout && !self.upload.is_blocked() && !self.download.is_blocked();
+                for (side, flow) in [(client, self.download), (self.backend, self.upload)] {
+                    if is_idle || flow.is_done() {
+                        side.close_gracefully();
+                    } else {
+                        side.reset();
+                    }
+                }
             }
         }
     }

@@ -157,6 +157,48 @@ fn a_reset_by_the_client_resets_the_backend() {
 }
 
 #[test]
+fn a_side_that_is_behind_with_reading_gets_the_reset_of_the_other_one() {
+    /// More than the reader's receive buffer, and less than the proxy's send buffer.
+    const SIZE: usize = 250_000;
+    for is_upload in [true, false] {
+        let (backend, connections) = Backend::manual();
+        let service = Service::start(&[(backend.address, 1)]);
+        let client = service.connect();
+        let server = connections.recv_timeout(LONG).unwrap();
+        let (mut sender, mut reader) = if is_upload {
+            (client, server)
+        } else {
+            (server, client)
+        };
+        sender.write_all(&vec![0; SIZE]).unwrap();
+        wait_until(|| {
+            let bytes = service.service_counters().bytes;
+            bytes.received + bytes.sent == SIZE as u64
+        });
+        reset(sender);
+        // The worker sees the reset before the reader begins.
+        service.apply(|proxy| drop(proxy.count_connections(&[])));
+        if !is_upload {
+            reader.read_exact(&mut vec![0; SIZE]).unwrap();
+        }
+        assert_eq!(read_error(&mut reader), Some(ErrorKind::ConnectionReset));
+        service.wait_until_idle();
+    }
+}
+
+#[test]
+fn a_timeout_that_drops_data_resets_the_reader() {
+    let (backend, connections) = Backend::manual();
+    let timeout = Duration::from_secs(2);
+    let service = with_timeouts(timeout, timeout).start(&[(backend.address, 1)]);
+    let mut client = service.connect();
+    let mut server = connections.recv_timeout(LONG).unwrap();
+    // The timeout ends this loop.
+    while server.write(&[0; 16 * 1024]).is_ok() {}
+    assert_eq!(read_error(&mut client), Some(ErrorKind::ConnectionReset));
+}
+
+#[test]
 fn data_that_a_backend_sends_before_a_reset_arrives() {
     for _ in 0..50 {
         let backend = Backend::new(|mut stream| {
@@ -270,7 +312,7 @@ fn a_stop_cuts_connections_that_are_open_after_its_timeout() {
     exchange_byte(&mut client);
     let counters = service.proxy.stop(Duration::ZERO);
     assert_eq!((counters.cut, active(&counters)), (1, 0));
-    assert_eq!(read_to_end(&mut client), "");
+    assert_eq!(read_error(&mut client), Some(ErrorKind::ConnectionReset));
 }
 
 fn active(counters: &crate::Counters) -> u64 {
@@ -307,7 +349,7 @@ fn connections_to_a_closed_backend_end_and_others_continue() {
         ..Pool::default()
     };
     service.set_pool(&pool);
-    assert_eq!(read_to_end(&mut to_first), "");
+    assert_eq!(read_error(&mut to_first), Some(ErrorKind::ConnectionReset));
     exchange_byte(&mut to_second);
     exchange_byte(&mut service.connect());
 }
@@ -341,8 +383,8 @@ fn only_connections_to_an_abandoned_address_are_cut() {
     service
         .proxy
         .abandon_connections(None, &[other, client.peer_addr().unwrap().ip()]);
-    assert_eq!(read_to_end(&mut client), "");
-    assert_eq!(read_to_end(&mut server), "");
+    assert_eq!(read_error(&mut client), Some(ErrorKind::ConnectionReset));
+    assert_eq!(read_error(&mut server), Some(ErrorKind::ConnectionReset));
     service.wait_until_idle();
     assert_eq!(service.counters().cut, 1);
 }

@@ -349,6 +349,9 @@ fn every_acknowledged_write_reaches_the_primary_through_a_switchover(sandbox: Sa
         );
     }
     // PostgreSQL keeps the session at the former replica, so its end comes from chinthe.
-    session.read_to_end(&mut Vec::new())?;
+    let end = session
+        .read_to_end(&mut Vec::new())
+        .map_err(|error| error.kind());
+    assert_eq!(end, Err(std::io::ErrorKind::ConnectionReset));
     Ok(())
 }
