@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{cycle, hash};
@@ -58,6 +60,9 @@ pub(crate) struct BalancedPool {
     targets: Vec<(PoolTarget, Arc<Load>)>,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
+    /// Where the next search for a target begins: behind the result of the last one. A search that
+    /// began at a full target would give that target's whole share to its neighbour.
+    pub(crate) cursor: Arc<AtomicUsize>,
     /// Since when the service has had neither a target nor an unchecked backend.
     pub(crate) unserved_since: Option<Time>,
 }
@@ -222,7 +227,11 @@ impl PoolTable {
             return Some((*target, BackendPermit(Some(Arc::clone(load)))));
         }
         loop {
-            let Choice { index, open } = service.choose(client, tried)?;
+            let Choice {
+                index,
+                open,
+                cursor,
+            } = service.choose(client, tried)?;
             let (target, load) = &service.targets[index];
             if client.is_behind_queue && target.max_connections.is_some() {
                 return None;
@@ -235,6 +244,11 @@ impl PoolTable {
                 load.add_one();
             } else if !load.add_one_to(open) {
                 continue;
+            }
+            if let Some(cursor) = cursor
+                && tried.is_empty()
+            {
+                service.cursor.store(cursor, Relaxed);
             }
             return Some((*target, BackendPermit(Some(Arc::clone(load)))));
         }
@@ -320,6 +334,8 @@ impl PoolTable {
 struct Choice {
     index: usize,
     open: usize,
+    /// The next value of [`BalancedPool::cursor`], if a search has found the target.
+    cursor: Option<usize>,
 }
 
 impl BalancedPool {
@@ -333,6 +349,7 @@ impl BalancedPool {
         Self {
             targets: targets.map(|target| (*target, load_of(target))).collect(),
             cycle: cycle_of(&pool),
+            cursor: Arc::default(),
             unserved_since: None,
             pool,
         }
@@ -349,15 +366,31 @@ impl BalancedPool {
             let open = load.open();
             let is_full = target.max_connections.is_some_and(|limit| open >= limit);
             let is_skipped = target.is_unchecked && !client.waits_for_check;
-            (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice { index, open })
+            (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice {
+                index,
+                open,
+                cursor: None,
+            })
+        };
+        let search_order = |length: usize| {
+            let start = if tried.is_empty() {
+                self.cursor.load(Relaxed)
+            } else {
+                client.turn
+            };
+            let start = start.checked_rem(length).unwrap_or(0);
+            (start..length).chain(0..start)
+        };
+        let found_at = |position: usize, index: usize| {
+            let cursor = Some(position + 1);
+            usable(index).map(|choice| Choice { cursor, ..choice })
         };
         let in_turn = |turn: usize| {
-            let start = turn.checked_rem(self.cycle.len()).unwrap_or(0);
-            let (before, from_turn) = self.cycle.split_at(start);
-            from_turn
-                .iter()
-                .chain(before)
-                .find_map(|index| usable(*index))
+            let own = self.cycle[turn.checked_rem(self.cycle.len())?];
+            usable(own).or_else(|| {
+                search_order(self.cycle.len())
+                    .find_map(|position| found_at(position, self.cycle[position]))
+            })
         };
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
         let chosen = match (self.pool.balance, client.address) {
@@ -373,10 +406,9 @@ impl BalancedPool {
             (Balance::LeastConnections, _) => {
                 // The search starts at another backend each time, so that equal ones get
                 // connections in turn.
-                let rotated = (0..main).map(|offset| (client.turn % main + offset) % main);
-                rotated
+                search_order(main)
                     .filter(weighted)
-                    .filter_map(usable)
+                    .filter_map(|index| found_at(index, index))
                     .min_by(|a, b| self.compare_connections(*a, *b))
             }
             (Balance::Random, _) => {

@@ -296,6 +296,34 @@ mod tests {
     }
 
     #[test]
+    fn the_share_of_a_full_backend_goes_to_all_others_by_their_weights() {
+        for (balance, shares, tolerance) in [
+            (Balance::RoundRobin, [1000, 1000, 2000], 0),
+            (Balance::Random, [1000, 1000, 2000], 100),
+            // Idle backends are equal, whatever their weights.
+            (Balance::LeastConnections, [1333; 3], 1),
+        ] {
+            let full = PoolTarget {
+                max_connections: Some(0),
+                ..target(3, 1)
+            };
+            let pools = table(Pool {
+                balance,
+                targets: vec![full, target(0, 1), target(1, 1), target(2, 2)],
+                ..Pool::default()
+            });
+            let chosen: Vec<u64> = (0..4000).map(|turn| attempts(&pools, turn)[0]).collect();
+            for (backend, share) in (0..).zip(shares) {
+                let count = count(&chosen, backend);
+                assert!(
+                    count.abs_diff(share) <= tolerance,
+                    "{balance:?}: {count} instead of {share}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn with_random_all_backends_get_about_their_share() {
         let chosen = chosen(
             Balance::Random,

@@ -36,6 +36,8 @@ struct Entry {
     plan: ServicePlan,
     shared: Arc<SharedService>,
     sources: Arc<SourceCounts>,
+    /// See [`BalancedPool::cursor`].
+    cursor: Arc<AtomicUsize>,
     /// Since when the service has had neither a usable nor an unchecked backend.
     unserved_since: Option<Time>,
     /// Each [`WorkerPlan`] in which the service accepts clients has a clone.
@@ -48,6 +50,7 @@ impl Entry {
             plan,
             shared,
             sources: Arc::default(),
+            cursor: Arc::default(),
             unserved_since: None,
             accepting: Arc::default(),
         }
@@ -172,6 +175,7 @@ impl ServiceTable {
                 .remove(&self.entries[position].plan.id)
                 .unwrap_or_default();
             let mut pool = BalancedPool::new(pool, |target| self.load(target));
+            pool.cursor = Arc::clone(&self.entries[position].cursor);
             let since = &mut self.entries[position].unserved_since;
             *since = pool.is_unserved().then(|| since.unwrap_or(now()));
             pool.unserved_since = *since;
