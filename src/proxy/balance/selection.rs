@@ -7,6 +7,10 @@ use crate::limits::load::BackendPermit;
 use crate::model::plan::ServiceIndex;
 use chinthe_core::{EndpointId, PoolTarget};
 
+/// A sticky client gets the next target after this many connects without an answer. `HAProxy`'s default
+/// `retries` with `option redispatch` gives the same number.
+const STICKY_ATTEMPTS: u8 = 3;
+
 /// Chooses the backends that one connection tries, one after the other.
 #[derive(Debug)]
 pub(crate) struct BackendSelection {
@@ -17,6 +21,8 @@ pub(crate) struct BackendSelection {
     /// Those in `tried` that were only slow. They get a second chance after all others have failed.
     slow: Vec<EndpointId>,
     is_second_chance: bool,
+    /// The connects that have ended without an answer.
+    silent_attempts: u8,
 }
 
 impl BackendSelection {
@@ -29,6 +35,7 @@ impl BackendSelection {
             tried: Vec::new(),
             slow: Vec::new(),
             is_second_chance: false,
+            silent_attempts: 0,
         }
     }
 
@@ -101,9 +108,12 @@ impl BackendSelection {
         has_another
     }
 
-    /// Whether the client has to stay with a silent target: it is sticky, or has no other one.
-    pub(crate) fn has_no_alternative(&self, target: PoolTarget, pools: &PoolTable) -> bool {
-        pools.needs_address(self.service) || !pools.has_untried(self.service, &[target.endpoint()])
+    /// Counts a connect without an answer. Returns whether the client tries the same target again:
+    /// it has no other one, or it is sticky and has attempts left.
+    pub(crate) fn stays_after_silence(&mut self, target: PoolTarget, pools: &PoolTable) -> bool {
+        self.silent_attempts = self.silent_attempts.saturating_add(1);
+        let sticks = pools.needs_address(self.service) && self.silent_attempts < STICKY_ATTEMPTS;
+        sticks || !pools.has_untried(self.service, &[target.endpoint()])
     }
 
     /// Whether an earlier attempt of this connection has failed or was too slow.
@@ -300,7 +310,7 @@ mod tests {
         for (balance, shares, tolerance) in [
             (Balance::RoundRobin, [1000, 1000, 2000], 0),
             (Balance::Random, [1000, 1000, 2000], 100),
-            // Idle backends are equal, whatever their weights.
+            // The weights of idle backends don't count.
             (Balance::LeastConnections, [1333; 3], 1),
         ] {
             let full = PoolTarget {

@@ -883,7 +883,7 @@ impl Connection {
         if may_answer
             && connecting
                 .selection
-                .has_no_alternative(target, &context.pools)
+                .stays_after_silence(target, &context.pools)
         {
             context.count_retry(self.service, self.record.as_deref_mut());
         } else {

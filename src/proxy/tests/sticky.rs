@@ -39,7 +39,7 @@ fn start(own: SocketAddr, other: &Backend, connect: Duration) -> (Service, Pool)
 fn a_client_waits_for_its_slow_backend_also_beyond_the_connect_timeout() {
     let mut own = SilentBackend::new();
     let other = Backend::greeting("other");
-    let (service, _) = start(own.address, &other, Duration::from_millis(300));
+    let (service, _) = start(own.address, &other, Duration::from_millis(1200));
     let mut client = service.connect();
     assert!(matches!(
         service.report(),
@@ -49,7 +49,7 @@ fn a_client_waits_for_its_slow_backend_also_beyond_the_connect_timeout() {
         service.report(),
         ProxyReport::ConnectFailed { .. }
     ));
-    wait_until(|| service.service_counters().retries > 1);
+    wait_until(|| service.service_counters().retries > 0);
     own.accept().write_all(b"own").unwrap();
     assert_eq!(read_to_end(&mut client), "own");
 }
@@ -102,15 +102,14 @@ fn a_client_waits_for_a_place_at_its_full_backend() {
 }
 
 #[test]
-fn a_client_gets_the_next_backend_if_its_own_stays_silent_without_a_verdict() {
-    let own = SilentBackend::new();
-    let other = Backend::greeting("other");
-    let (service, mut pool) = start(own.address, &other, Duration::from_millis(200));
-    pool.verdict_time = Duration::from_millis(200);
-    service.set_pool(&pool);
-    assert_eq!(service.greeting(), "other");
-    assert!(
-        service.service_counters().retries > 1,
-        "one lost SYN must not move the client"
-    );
+fn a_client_gets_the_next_backend_after_three_connect_timeouts() {
+    for verdict_time in [Duration::from_millis(200), LONG * 2] {
+        let own = SilentBackend::new();
+        let other = Backend::greeting("other");
+        let (service, mut pool) = start(own.address, &other, Duration::from_millis(200));
+        pool.verdict_time = verdict_time;
+        service.set_pool(&pool);
+        assert_eq!(service.greeting(), "other");
+        assert_eq!(service.service_counters().retries, 3);
+    }
 }
