@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The balancing method of a service: `service.balance`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Balance {
     /// Weighted round robin: the backends get clients in turn.
     #[default]

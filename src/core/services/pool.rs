@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use super::{Backend, Endpoint, Service};
 use crate::model::{
     AdminState, BackendAddress, BackendId, Balance, MemberId, ProxyHeader, ServiceId,
@@ -20,7 +22,8 @@ const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED)
 pub type Pools = BTreeMap<ServiceId, Pool>;
 
 /// The backends that may receive new connections of one service.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Pool {
     /// How the backends share the connections.
     pub balance: Balance,
@@ -35,6 +38,7 @@ pub struct Pool {
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
     /// The state of each address of each backend, for the connections that it has already.
+    #[serde(with = "as_pairs")]
     pub endpoints: BTreeMap<EndpointId, EndpointState>,
     /// TCP connections to a lost endpoint are closed: `when_backend_down = "close"`.
     pub closes_lost: bool,
@@ -44,12 +48,29 @@ pub struct Pool {
     pub verdict_time: Duration,
 }
 
+/// Writes [`Pool::endpoints`] as a list, because a key in JSON can't have two parts.
+mod as_pairs {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::{BTreeMap, EndpointId, EndpointState};
+
+    type States = BTreeMap<EndpointId, EndpointState>;
+
+    pub(super) fn serialize<S: Serializer>(states: &States, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(states)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<States, D::Error> {
+        Vec::deserialize(from).map(States::from_iter)
+    }
+}
+
 /// One address of one backend. Several backends of a service can have the same address, for example
 /// a database server as a replica and as the primary.
 pub type EndpointId = (SocketAddr, BackendId);
 
 /// What becomes of the open connections of an endpoint. The best case comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EndpointState {
     /// Connections and UDP sessions stay.
     Alive,
@@ -85,6 +106,29 @@ impl Pool {
         }
     }
 
+    /// Replaces an old daemon's pool of `service` by that of the `running` daemon.
+    ///
+    /// If the running daemon lacks the service, waiting clients get no backend. A reload may have
+    /// renamed the service, so open connections stay at each address that any service still has.
+    pub fn follow(&mut self, service: ServiceId, running: &Pools) {
+        let mut next = running.get(&service).cloned().unwrap_or_else(|| {
+            let endpoints = running.values().flat_map(|pool| &pool.endpoints);
+            let alive = endpoints.filter(|(_, state)| **state != EndpointState::Lost);
+            Self {
+                endpoints: alive.map(|(id, _)| (*id, EndpointState::Alive)).collect(),
+                closes_lost: self.closes_lost,
+                ..Self::default()
+            }
+        });
+        // The name of an unchecked backend may not be resolved yet. Its addresses are not lost.
+        if running.values().any(|pool| pool.has_unchecked) {
+            for (endpoint, state) in &self.endpoints {
+                next.endpoints.entry(*endpoint).or_insert(*state);
+            }
+        }
+        *self = next;
+    }
+
     /// The backends of [`endpoints_in_use`](Self::endpoints_in_use).
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
         let endpoints = self.endpoints_in_use().into_iter();
@@ -106,7 +150,7 @@ impl Pool {
 }
 
 /// An address of a backend that may receive new connections.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolTarget {
     /// The backend's id.
     pub backend: BackendId,

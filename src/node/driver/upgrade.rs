@@ -220,10 +220,11 @@ fn report_refusal(driver: &mut Driver, reason: StartReason, refused: ErrorReport
 /// Ends everything except the open connections, after the new daemon has accepted the state.
 pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason) -> Replaced {
     driver.admin.pause.send_replace(true);
+    driver.services.proxy.set_forwarded(Forwarded::default());
+    let reported = driver.services.proxy.counters();
     drop(driver.network.gossip);
     let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
     driver.services.proxy.pass_listeners_on();
-    driver.services.proxy.set_forwarded(Forwarded::default());
     if let Ok((
         Message::Running {
             has_forwarder: false,
@@ -256,6 +257,7 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason
     Replaced {
         link: new.link,
         pools: driver.core.pools(),
+        reported,
         services: driver.node.config.services.clone(),
         guard: driver.guard.into_guard(),
     }
@@ -352,6 +354,7 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
     while let Some(socket) = sockets.take(&Purpose::OldDaemon) {
         driver.services.old_daemons.add(Link::new(socket));
     }
+    driver.services.has_outdated_pools = true;
     if sockets
         .iter()
         .any(|(purpose, _)| matches!(purpose, Purpose::Service(Transport::Udp, _)))

@@ -420,19 +420,18 @@ impl Forwarding {
             .filter(|count| self.desired.held.contains(&count.frontend.ip()))
     }
 
-    /// The forwarded connections of each service and backend, as (total begun, open now).
+    /// The forwarded connections of each service and backend.
     pub(crate) fn counts(&self) -> Forwarded {
-        let mut counts: BTreeMap<_, _> = self
-            .begun
-            .iter()
-            .map(|(owner, begun)| (*owner, (*begun, 0)))
-            .collect();
+        let mut counts = Forwarded::default();
+        for (owner, begun) in &self.begun {
+            counts.0.entry(*owner).or_default().begun = *begun;
+        }
         for count in self.own_counts() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
-                counts.entry(*owner).or_default().1 += count.open;
+                counts.0.entry(*owner).or_default().open += count.open;
             }
         }
-        Forwarded(counts)
+        counts
     }
 
     /// What the status shows; `None` without a service that the kernel forwards.
@@ -728,7 +727,8 @@ mod tests {
                 counts,
                 ..ForwarderState::default()
             });
-            (forwarding.counts().0[&owner], forwarding.owners.len())
+            let traffic = forwarding.counts().0[&owner];
+            ((traffic.begun, traffic.open), forwarding.owners.len())
         };
         assert_eq!(report(&[(2, 2)]), ((2, 2), 1));
         assert_eq!(report(&[(1, 1)]), ((3, 1), 1));

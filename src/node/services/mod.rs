@@ -147,6 +147,7 @@ impl Services {
         }
         let has_moved = self.forwarding.follow_vips(core, &node.config);
         if self.old_daemons.update(now) || has_moved {
+            self.has_outdated_pools |= self.old_daemons.need_pools();
             self.count_other_connections();
         }
         self.forwarding
@@ -184,7 +185,7 @@ impl Services {
     /// the proxy, so that status and metrics include them.
     pub(crate) fn count_other_connections(&self) {
         self.proxy
-            .set_forwarded(self.old_daemons.add_connections(self.forwarding.counts()));
+            .set_forwarded(self.old_daemons.add_traffic(self.forwarding.counts()));
     }
 
     /// Begins to count the connections of clients that connected to the `addresses` of a VIP.

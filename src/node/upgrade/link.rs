@@ -1,7 +1,7 @@
 //! The connection between an old daemon and a new one, and their messages.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::event::{PollFd, PollFlags};
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Purpose;
 use crate::setup::validation::Running;
-use chinthe_core::{BackendId, EndpointId, ServiceId, Time};
+use chinthe_core::{ServiceId, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_for};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
@@ -60,16 +60,11 @@ pub(crate) enum Message {
     Running {
         has_forwarder: bool,
     },
-    /// The open connections of an old daemon, counted by service and backend.
-    Connections(Vec<(ServiceId, BackendId, u64)>),
-    /// For an old daemon: close a service's connections to these addresses, at which all its
-    /// backends are down or replaced.
-    Close(Vec<(ServiceId, SocketAddr)>),
-    /// For an old daemon: close the connections of these backends, although another backend at the
-    /// same address keeps its own.
-    CloseEndpoints(Vec<(ServiceId, EndpointId)>),
-    /// For an old daemon: the backend addresses of each service that are neither down nor removed.
-    Alive(Vec<(ServiceId, Vec<SocketAddr>)>),
+    /// From an old daemon, in an attached memory file: for each service and backend the open
+    /// connections, and the bytes since the last such message.
+    Traffic,
+    /// For an old daemon, in an attached memory file: the pools of the running daemon.
+    Pools,
     /// For an old daemon: cut the connections through these addresses, which this machine no longer
     /// has.
     Abandon(Vec<IpAddr>),
@@ -96,6 +91,11 @@ impl Link {
     /// Sends a message to the other daemon. Never blocks: it fails if the socket is full.
     pub(crate) fn send(&self, message: &Message) -> io::Result<()> {
         self.send_until(message, None, Time::ZERO)
+    }
+
+    /// Sends a message with `content` in a memory file, which can be larger than a packet. Never blocks.
+    pub(super) fn send_with(&self, message: &Message, content: &impl Serialize) -> io::Result<()> {
+        self.send_until(message, Some(to_memory_file(content)?.as_fd()), Time::ZERO)
     }
 
     pub(super) fn send_until(

@@ -1,6 +1,7 @@
 //! Old daemons, which an upgrade has replaced and which only finish their open connections.
 //! `Replaced` is the old daemon's side, and `OldDaemons` that of the running daemon.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -11,10 +12,13 @@ use std::time::Duration;
 
 use super::{Link, Message, Purpose, Sockets};
 use chinthe_config::Service;
-use chinthe_core::{BackendId, EndpointId, EndpointState, ServiceId, Time};
+use chinthe_core::{BackendId, ServiceId, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Guard;
-use chinthe_proxy::{Forwarded, OpenConnection, Pools, Proxy};
+use chinthe_privileged::launcher::files::from_memory_file;
+use chinthe_proxy::{
+    Bytes, Counters, Forwarded, Listeners, OpenConnection, Plan, Pools, Proxy, Traffic,
+};
 
 /// While this many old daemons still have connections, a further upgrade is refused.
 const MAX_OLD_DAEMONS: usize = 32;
@@ -24,25 +28,33 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// One of them has asked for the upgrade.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
 
+/// The content of [`Message::Traffic`].
+type TrafficReport = Vec<((ServiceId, BackendId), Traffic)>;
+
 /// The running daemon's links to the old daemons that still finish connections. Dropping this makes
 /// them cut their connections.
 #[derive(Default)]
 pub(crate) struct OldDaemons {
     daemons: Vec<OldDaemon>,
     read_at: Time,
+    /// The bytes that old daemons have reported to this daemon, also those that have ended since.
+    bytes: BTreeMap<(ServiceId, BackendId), Bytes>,
 }
 
 struct OldDaemon {
     link: Link,
-    /// The latest [`Message::Connections`].
-    connections: Vec<(ServiceId, BackendId, u64)>,
+    /// The latest report.
+    traffic: TrafficReport,
+    /// Whether the present pools were sent to this daemon.
+    has_pools: bool,
 }
 
 impl OldDaemons {
     pub(crate) fn add(&mut self, link: Link) {
         self.daemons.push(OldDaemon {
             link,
-            connections: Vec::new(),
+            traffic: Vec::new(),
+            has_pools: false,
         });
         self.read_at = Time::ZERO;
     }
@@ -57,7 +69,7 @@ impl OldDaemons {
         self.daemons.len() >= MAX_OLD_DAEMONS
     }
 
-    /// Reads the old daemons' connection counts, and removes daemons that have ended. Returns false
+    /// Reads the old daemons' traffic reports, and removes daemons that have ended. Returns false
     /// if nothing was read because it is not due yet.
     pub(crate) fn update(&mut self, now: Time) -> bool {
         if self.daemons.is_empty() || now < self.read_at {
@@ -67,7 +79,12 @@ impl OldDaemons {
         self.daemons.retain_mut(|daemon| {
             loop {
                 match daemon.link.receive(Time::ZERO) {
-                    Ok((Message::Connections(connections), _)) => daemon.connections = connections,
+                    Ok((Message::Traffic, Some(file))) => {
+                        daemon.traffic = from_memory_file(file.into()).unwrap_or_default();
+                        for (owner, traffic) in &daemon.traffic {
+                            *self.bytes.entry(*owner).or_default() += traffic.bytes;
+                        }
+                    }
                     Ok(_) => {}
                     Err(error) => return error.kind() == io::ErrorKind::TimedOut,
                 }
@@ -80,54 +97,38 @@ impl OldDaemons {
     pub(crate) fn connections(&self) -> u64 {
         let of_one = |daemon: &OldDaemon| {
             daemon
-                .connections
+                .traffic
                 .iter()
-                .map(|(_, _, open)| open)
+                .map(|(_, traffic)| traffic.open)
                 .sum::<u64>()
                 .max(1)
         };
         self.daemons.iter().map(of_one).sum()
     }
 
-    /// Adds the old daemons' open connections to `counts`, which has the connections that don't
-    /// pass through this daemon's proxy.
-    pub(crate) fn add_connections(&self, mut counts: Forwarded) -> Forwarded {
-        for (service, backend, open) in self.daemons.iter().flat_map(|daemon| &daemon.connections) {
-            counts.0.entry((*service, *backend)).or_default().1 += open;
+    /// Adds the old daemons' open connections and bytes to `counts`, which has the traffic that
+    /// doesn't pass through this daemon's proxy.
+    pub(crate) fn add_traffic(&self, mut counts: Forwarded) -> Forwarded {
+        for (owner, traffic) in self.daemons.iter().flat_map(|daemon| &daemon.traffic) {
+            counts.0.entry(*owner).or_default().open += traffic.open;
+        }
+        for (owner, bytes) in &self.bytes {
+            counts.0.entry(*owner).or_default().bytes += *bytes;
         }
         counts
     }
 
-    /// Sends the state of the backends to the old daemons, so that they apply `when_backend_down`
-    /// and `when_backend_returns` to their connections.
-    pub(crate) fn set_pools(&self, pools: &Pools) {
-        if self.daemons.is_empty() {
-            return;
+    /// Sends the pools to the old daemons. They choose the backends of their waiting clients from
+    /// them, and apply `when_backend_down` and `when_backend_returns` to their connections.
+    pub(crate) fn set_pools(&mut self, pools: &Pools) {
+        for daemon in &mut self.daemons {
+            daemon.has_pools = daemon.link.send_with(&Message::Pools, pools).is_ok();
         }
-        let mut alive = Vec::new();
-        let mut closed_addresses = Vec::new();
-        let mut closed_endpoints = Vec::new();
-        for (&service, pool) in pools {
-            let mut addresses = Vec::new();
-            for (&endpoint @ (address, _), &state) in &pool.endpoints {
-                addresses.extend((state != EndpointState::Lost).then_some(address));
-                if pool.closes(pool.state_at(address)) {
-                    closed_addresses.push((service, address));
-                } else if pool.closes(state) {
-                    closed_endpoints.push((service, endpoint));
-                }
-            }
-            alive.push((service, addresses));
-        }
-        // Don't send the live addresses while a backend is unchecked. Its name may not be resolved
-        // yet, so its connections would be closed by mistake.
-        if !pools.values().any(|pool| pool.has_unchecked) {
-            self.send(&Message::Alive(alive));
-        }
-        self.send(&Message::Close(closed_addresses));
-        if !closed_endpoints.is_empty() {
-            self.send(&Message::CloseEndpoints(closed_endpoints));
-        }
+    }
+
+    /// Whether an old daemon is new in the list, or the pools could not be sent to it.
+    pub(crate) fn need_pools(&self) -> bool {
+        self.daemons.iter().any(|daemon| !daemon.has_pools)
     }
 
     /// Makes the old daemons cut the connections of clients that connected to one of `addresses`.
@@ -172,6 +173,8 @@ pub(crate) struct Replaced {
     pub(crate) link: Link,
     pub(crate) services: Vec<Service>,
     pub(crate) pools: Pools,
+    /// The proxy's counters at the replacement, and then at the latest report.
+    pub(crate) reported: Counters,
     /// The old guard, kept until the launcher has killed it. If its channel closed before that, it
     /// would remove the VIPs' addresses.
     pub(crate) guard: Option<Guard>,
@@ -187,9 +190,12 @@ impl Replaced {
         background: impl Sized,
     ) -> io::Result<()> {
         let since = clock::now();
+        let mut plan = Plan::new(&self.services);
         let mut needed_at_first = Some((background, self.guard.take()));
         loop {
-            let counters = proxy.counters();
+            // Counted before the report, so that the last report has all bytes.
+            let is_idle = proxy.counters().proxied == 0;
+            self.report_traffic(&plan, proxy.counters());
             let now = clock::now();
             for service in self
                 .services
@@ -199,48 +205,20 @@ impl Replaced {
             }
             if now.since(since) >= ADMIN_TIME {
                 drop(needed_at_first.take());
-                if counters.proxied == 0 || self.services.is_empty() {
+                if is_idle || self.services.is_empty() {
                     return Ok(());
                 }
             }
-            let mut connections = Vec::new();
-            for service in &self.services {
-                for backend in service.backends.iter().map(|backend| backend.id) {
-                    let open = counters
-                        .backends
-                        .get(&backend)
-                        .map_or(0, |counters| counters.active);
-                    connections.extend((open > 0).then_some((service.id, backend, open)));
-                }
-            }
-            // A failed send does no harm, because the next report replaces this one.
-            let _ = self.link.send(&Message::Connections(connections));
             match self.link.receive(now + REPORT_INTERVAL) {
                 Ok((Message::Abandon(addresses), _)) => proxy.abandon_connections(None, &addresses),
                 Ok((Message::CloseUdpListeners, _)) => proxy.close_listeners(),
                 Ok((Message::List(service), Some(socket))) => {
                     write_list(proxy.list_connections(service), socket.into());
                 }
-                Ok((Message::Close(closed), _)) => {
-                    self.set_state(proxy, EndpointState::Replaced, |service, (address, _)| {
-                        closed.contains(&(service, address))
-                    });
-                }
-                Ok((Message::CloseEndpoints(closed), _)) => {
-                    self.set_state(proxy, EndpointState::Replaced, |service, endpoint| {
-                        closed.contains(&(service, endpoint))
-                    });
-                }
-                Ok((Message::Alive(alive), _)) => {
-                    self.set_state(proxy, EndpointState::Lost, |id, (address, _)| {
-                        // If the running daemon doesn't have this service, a reload may have
-                        // renamed it. Then the live backends of all services count.
-                        let is_gone = alive.iter().all(|(service, _)| *service != id);
-                        let mut lists = alive
-                            .iter()
-                            .filter(|(service, _)| is_gone || *service == id);
-                        !lists.any(|(_, addresses)| addresses.contains(&address))
-                    });
+                Ok((Message::Pools, Some(file))) => {
+                    if let Ok(running) = from_memory_file(file.into()) {
+                        self.follow_pools(&running, &mut plan, proxy);
+                    }
                 }
                 Err(error) if error.kind() != io::ErrorKind::TimedOut => return Err(error),
                 Ok(_) | Err(_) => {}
@@ -248,21 +226,49 @@ impl Replaced {
         }
     }
 
-    /// Gives the selected endpoints a new state, if that closes their connections.
-    fn set_state(
-        &mut self,
-        proxy: &Proxy,
-        new: EndpointState,
-        is_selected: impl Fn(ServiceId, EndpointId) -> bool,
-    ) {
-        for (service, pool) in self.pools.iter_mut().filter(|(_, pool)| pool.closes(new)) {
-            for (endpoint, state) in &mut pool.endpoints {
-                if is_selected(*service, *endpoint) {
-                    *state = new;
+    fn report_traffic(&mut self, plan: &Plan, counters: Counters) {
+        let mut report = TrafficReport::new();
+        for service in &plan.services {
+            for backend in &service.backends {
+                let [before, now] = [&self.reported, &counters]
+                    .map(|all| all.backends.get(backend).cloned().unwrap_or_default());
+                let bytes = Bytes {
+                    received: now.bytes.received.saturating_sub(before.bytes.received),
+                    sent: now.bytes.sent.saturating_sub(before.bytes.sent),
+                };
+                let traffic = Traffic {
+                    begun: 0,
+                    open: now.active,
+                    bytes,
+                };
+                if traffic != Traffic::default() {
+                    report.push(((service.id, *backend), traffic));
                 }
             }
         }
-        proxy.set_pools(self.pools.clone());
+        // After a failed send, the next report includes these bytes.
+        if self.link.send_with(&Message::Traffic, &report).is_ok() {
+            self.reported = counters;
+        }
+    }
+
+    /// Applies the pools of the running daemon. Backends that only that daemon has are added to
+    /// `plan`, so that the traffic of waiting clients that get them is counted.
+    fn follow_pools(&mut self, running: &Pools, plan: &mut Plan, proxy: &Proxy) {
+        let mut has_new_backends = false;
+        for service in &mut plan.services {
+            let pool = self.pools.entry(service.id).or_default();
+            pool.follow(service.id, running);
+            let known: BTreeSet<BackendId> = service.backends.iter().copied().collect();
+            let added = &pool.backends_in_use() - &known;
+            has_new_backends |= !added.is_empty();
+            service.backends.extend(added);
+        }
+        if has_new_backends {
+            proxy.replan(plan.clone(), self.pools.clone(), Listeners::default());
+        } else {
+            proxy.set_pools(self.pools.clone());
+        }
     }
 }
 

@@ -116,22 +116,43 @@ impl BackendCounters {
     }
 }
 
-/// Connections that the kernel forwards: for each service and backend, how many began on this node,
-/// and how many are open.
+/// The traffic of each service and backend that the kernel or an old daemon forwards, and that
+/// therefore no worker counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Forwarded(pub BTreeMap<(ServiceId, BackendId), (u64, u64)>);
+pub struct Forwarded(pub BTreeMap<(ServiceId, BackendId), Traffic>);
+
+/// The numbers of one backend in [`Forwarded`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Traffic {
+    /// Connections that began on this node.
+    pub begun: u64,
+    /// Connections open now.
+    pub open: u64,
+    /// Bytes relayed. Only old daemons count them.
+    pub bytes: Bytes,
+}
 
 impl Forwarded {
     pub(crate) fn add_to(&self, sum: &mut Counters) {
-        for ((service, backend), (begun, open)) in &self.0 {
+        for ((service, backend), traffic) in &self.0 {
             let service = sum.services.entry(*service).or_default();
             let backend = sum.backends.entry(*backend).or_default();
-            for (connections, active) in [
-                (&mut service.connections, &mut service.active),
-                (&mut backend.connections, &mut backend.active),
+            for (connections, active, bytes) in [
+                (
+                    &mut service.connections,
+                    &mut service.active,
+                    &mut service.bytes,
+                ),
+                (
+                    &mut backend.connections,
+                    &mut backend.active,
+                    &mut backend.bytes,
+                ),
             ] {
-                *connections += begun;
-                *active += open;
+                *connections += traffic.begun;
+                *active += traffic.open;
+                *bytes += traffic.bytes;
             }
         }
     }

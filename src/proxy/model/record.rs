@@ -122,6 +122,13 @@ pub struct Bytes {
     pub sent: u64,
 }
 
+impl std::ops::AddAssign for Bytes {
+    fn add_assign(&mut self, more: Self) {
+        self.received += more.received;
+        self.sent += more.sent;
+    }
+}
+
 /// An open TCP connection of a client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenConnection {

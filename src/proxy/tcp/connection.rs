@@ -954,8 +954,7 @@ impl Connection {
         counters.received.add(bytes.received);
         counters.sent.add(bytes.sent);
         if let Some(record) = &mut self.record {
-            record.bytes.received += bytes.received;
-            record.bytes.sent += bytes.sent;
+            record.bytes += bytes;
         }
         let token = EventSource::Connection {
             slot,
