@@ -29,6 +29,7 @@ pub(super) fn share_ports<'s>(
         let span = section.span_of(key::SERVICE_LISTEN);
         // A datagram does not show the listener at which port it has arrived.
         let is_possible = !(service.keep_port && service.transport == Transport::Udp);
+        let mut without_vip = Vec::new();
         for listen in service.listen.clone() {
             let is_on_node =
                 |backend: &Backend| runs_beside(&backend.address, listen, cluster, vips);
@@ -52,6 +53,9 @@ pub(super) fn share_ports<'s>(
             }
             if shared.is_empty() {
                 service.listeners.push(listen);
+                if is_shared && listen.ip().is_unspecified() {
+                    without_vip.push(listen);
+                }
             }
             for port in shared {
                 // The rules recognize an answer by the VIP and the listener's port.
@@ -67,6 +71,13 @@ pub(super) fn share_ports<'s>(
                 seen.see(name, &span, findings);
                 service.listeners.push(port.listener());
                 service.shared_ports.push(port);
+            }
+        }
+        // A program that binds both IP versions with one socket needs the port free in both.
+        for listen in without_vip {
+            let mut shared = service.shared_ports.iter();
+            if shared.any(|port| port.address.port() == listen.port()) {
+                service.listeners.retain(|listener| *listener != listen);
             }
         }
         if option == Some(true) && service.shared_ports.is_empty() {
@@ -132,6 +143,19 @@ fn runs_beside(backend: &Endpoint, listen: SocketAddr, cluster: &Cluster, vips: 
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_shared_port_stays_free_in_the_ip_version_that_has_no_vip() {
+        for vip in ["192.0.2.69", "2001:db8::69"] {
+            let text = format!(
+                "cluster = {{ name = 'a', seeds = ['192.0.2.1'] }}\n\
+                 vip = [{{ name = 'v', address = '{vip}', interface = 'eth1' }}]\n\
+                 [[service]]\nname = 'api'\nlisten = ['[::]:80', '0.0.0.0:80']\nshare_port = true"
+            );
+            let service = crate::parse(&text, "a.toml").unwrap().0.services.remove(0);
+            assert_eq!(service.listeners, [service.shared_ports[0].listener()]);
+        }
+    }
+
     #[test]
     fn a_port_is_shared_if_the_file_shows_a_backend_with_it_on_a_node() {
         for (listen, backend, option, is_shared) in [
