@@ -60,7 +60,7 @@ pub(crate) struct Forwarding {
     /// connections are counted.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
     /// How many forwarded connections have begun on this node, by service and backend.
-    begun: BTreeMap<(ServiceId, BackendId), u64>,
+    pub(super) begun: Forwarded,
     /// The addresses of all nodes that have been peers.
     nodes: BTreeSet<IpAddr>,
     /// A cache of whether a backend's address belongs to this machine, because each lookup takes
@@ -363,7 +363,7 @@ impl Forwarding {
         }
         for count in &state.counts {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
-                *self.begun.entry(*owner).or_default() += count.begun;
+                self.begun.0.entry(*owner).or_default().begun += count.begun;
             }
         }
         let configured = self
@@ -422,10 +422,7 @@ impl Forwarding {
 
     /// The forwarded connections of each service and backend.
     pub(crate) fn counts(&self) -> Forwarded {
-        let mut counts = Forwarded::default();
-        for (owner, begun) in &self.begun {
-            counts.0.entry(*owner).or_default().begun = *begun;
-        }
+        let mut counts = self.begun.clone();
         for count in self.own_counts() {
             if let Some(owner) = self.owners.get(&(count.frontend, count.backend)) {
                 counts.0.entry(*owner).or_default().open += count.open;

@@ -100,8 +100,11 @@ impl Services {
         {
             self.old_daemons.close_udp_listeners();
         }
-        self.proxy
-            .replan(Plan::new(services), core.pools(), listeners);
+        let plan = Plan::new(services);
+        self.forwarding.begun.forget_removed(&plan);
+        self.old_daemons.relayed.forget_removed(&plan);
+        self.count_other_connections();
+        self.proxy.replan(plan, core.pools(), listeners);
     }
 
     pub(crate) fn update_pools(&mut self, core: &Core, node: &Node) {

@@ -1,7 +1,7 @@
 //! Old daemons, which an upgrade has replaced and which only finish their open connections.
 //! `Replaced` is the old daemon's side, and `OldDaemons` that of the running daemon.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
@@ -38,7 +38,7 @@ pub(crate) struct OldDaemons {
     daemons: Vec<OldDaemon>,
     read_at: Time,
     /// The bytes that old daemons have reported to this daemon, also those that have ended since.
-    bytes: BTreeMap<(ServiceId, BackendId), Bytes>,
+    pub(crate) relayed: Forwarded,
 }
 
 struct OldDaemon {
@@ -82,7 +82,7 @@ impl OldDaemons {
                     Ok((Message::Traffic, Some(file))) => {
                         daemon.traffic = from_memory_file(file.into()).unwrap_or_default();
                         for (owner, traffic) in &daemon.traffic {
-                            *self.bytes.entry(*owner).or_default() += traffic.bytes;
+                            self.relayed.0.entry(*owner).or_default().bytes += traffic.bytes;
                         }
                     }
                     Ok(_) => {}
@@ -112,8 +112,8 @@ impl OldDaemons {
         for (owner, traffic) in self.daemons.iter().flat_map(|daemon| &daemon.traffic) {
             counts.0.entry(*owner).or_default().open += traffic.open;
         }
-        for (owner, bytes) in &self.bytes {
-            counts.0.entry(*owner).or_default().bytes += *bytes;
+        for (owner, traffic) in &self.relayed.0 {
+            counts.0.entry(*owner).or_default().bytes += traffic.bytes;
         }
         counts
     }

@@ -1,6 +1,6 @@
 //! The counters of all workers together, as status and metrics read them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +9,7 @@ use strum::VariantArray;
 use super::by_variant::Counts;
 use super::streak::Streak;
 use crate::model::ending::Ending;
+use crate::model::plan::Plan;
 use crate::model::record::Bytes;
 use crate::model::report::{ConnectFailure, Rejection};
 use chinthe_core::{BackendId, EndpointId, ServiceId};
@@ -134,6 +135,23 @@ pub struct Traffic {
 }
 
 impl Forwarded {
+    /// Removes the services and backends that `plan` lacks. The totals of a service must not fall,
+    /// so all its removed backends share one entry.
+    pub fn forget_removed(&mut self, plan: &Plan) {
+        let before = std::mem::take(&mut self.0);
+        for service in &plan.services {
+            let present: BTreeSet<_> = service.backends.iter().copied().collect();
+            let own = (service.id, BackendId(0))..=(service.id, BackendId(u64::MAX));
+            for ((_, backend), traffic) in before.range(own) {
+                let backend = present.get(backend).copied().unwrap_or(BackendId(0));
+                let sum = self.0.entry((service.id, backend)).or_default();
+                sum.begun += traffic.begun;
+                sum.open += traffic.open;
+                sum.bytes += traffic.bytes;
+            }
+        }
+    }
+
     pub(crate) fn add_to(&self, sum: &mut Counters) {
         for ((service, backend), traffic) in &self.0 {
             let service = sum.services.entry(*service).or_default();

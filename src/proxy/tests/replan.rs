@@ -10,7 +10,9 @@ use super::harness::{
     Backend, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, read_to_end,
     wait_until,
 };
-use crate::{Listeners, Plan, Pool, PoolTarget, Pools, ServicePlan, SourceLimits, listen};
+use crate::{
+    Forwarded, Listeners, Plan, Pool, PoolTarget, Pools, ServicePlan, SourceLimits, Traffic, listen,
+};
 use chinthe_config::Timeouts;
 use chinthe_core::{BackendId, ServiceId};
 
@@ -267,4 +269,27 @@ fn new_services_replace_the_removed_ones_that_have_no_connections() {
     assert_eq!(service.counters().services.len(), 3);
     exchange_byte(&mut open);
     wait_until(|| service.service_counters().bytes.received == 2);
+}
+
+#[test]
+fn the_forwarded_connections_of_removed_backends_stay_only_in_the_total_of_their_service() {
+    let one = Traffic {
+        begun: 1,
+        ..Traffic::default()
+    };
+    let owners = [(SERVICE, 1), (SERVICE, 2), (SERVICE, 3), (ServiceId(1), 4)];
+    let mut forwarded = Forwarded(
+        owners
+            .map(|(service, id)| ((service, BackendId(id)), one))
+            .into(),
+    );
+    let (plan, _) = plan(
+        SERVICE,
+        &[(3, (Ipv4Addr::LOCALHOST, 80).into())],
+        LONG_TIMEOUTS,
+        None,
+    );
+    forwarded.forget_removed(&plan);
+    let begun: Vec<u64> = forwarded.0.values().map(|traffic| traffic.begun).collect();
+    assert_eq!(begun, [2, 1]);
 }
