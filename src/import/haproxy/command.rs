@@ -2,7 +2,7 @@
 
 use super::parameters::Server;
 use super::proxy::Proxy;
-use crate::input::host::{Host, code_of, needs_root};
+use crate::input::host::UNCONVERTED_SCRIPT;
 use crate::input::line::Line;
 use crate::input::report::{Report, Severity};
 use crate::model::services::Service;
@@ -11,7 +11,7 @@ use crate::model::services::Service;
 const SCRIPT: &str = r#"exec "$0" "$@" "$HAPROXY_SERVER_ADDR" "$HAPROXY_SERVER_PORT""#;
 
 /// Variables that chinthe doesn't set.
-const MISSING: [&str; 2] = ["HAPROXY_SERVER_CURCONN", "HAPROXY_PROXY_ID"];
+const MISSING: &str = "HAPROXY_SERVER_CURCONN and HAPROXY_PROXY_ID";
 
 /// What the commands of all servers of a section have in common.
 #[derive(Debug, Clone)]
@@ -29,7 +29,6 @@ impl Command {
         back: &Proxy<'_>,
         lines: &[&Line],
         service: &Service,
-        host: Host<'_>,
         report: &mut Report,
     ) -> Option<Self> {
         let find = |name: &str| {
@@ -38,24 +37,8 @@ impl Command {
                 .rfind(|line| (line.word(0), line.word(1)) == ("external-check", name))
         };
         let line = find("command").filter(|line| line.words.len() == 3)?;
-        let command = [line.word(2).to_owned()];
-        let code = code_of(&command, host);
-        if let Some(name) = MISSING.iter().find(|name| code.contains(**name)) {
-            line.remark(
-                Severity::LeftOut,
-                &format!("it uses {name}, which chinthe doesn't set"),
-                report,
-            );
-        } else if needs_root(&command, host) {
-            let reason = "it needs root or another user, but runs as the daemon's user";
-            line.remark(Severity::LeftOut, reason, report);
-        } else {
-            let reason = format!(
-                "make sure that it works as the daemon's user, and without {}",
-                MISSING.join(" and ")
-            );
-            line.remark(Severity::ToDo, &reason, report);
-        }
+        let reason = format!("{UNCONVERTED_SCRIPT}; {MISSING} are not set");
+        line.remark(Severity::Decide, &reason, report);
         // A `backend` has no listener.
         let listener = service
             .listen
@@ -72,9 +55,8 @@ impl Command {
             "HAPROXY_SERVER_PROTO=tcp".to_owned(),
         ];
         environment.extend(find("path").map(|line| format!("PATH={}", line.word(2))));
-        let [program] = command;
         Some(Self {
-            program,
+            program: line.word(2).to_owned(),
             listener,
             environment,
         })

@@ -67,7 +67,6 @@ impl HealthCheck {
         server: &Line,
         (back, lines): (&Proxy<'_>, &[&Line]),
         timeouts: Timeouts,
-        surroundings: Surroundings<'_>,
         service: &mut Service,
         report: &mut Report,
     ) -> Self {
@@ -122,7 +121,7 @@ impl HealthCheck {
             }),
             ("httpchk", _) => check.read_http(back, option, &rules, &mut formats),
             ("external-check", []) => {
-                check.command = Command::read(back, lines, service, surroundings.host, report);
+                check.command = Command::read(back, lines, service, report);
                 check
                     .command
                     .as_ref()

@@ -407,14 +407,7 @@ fn service(
                 report,
             ));
         }
-        HealthCheck::read(
-            line,
-            (back, &lines),
-            check_timeouts,
-            surroundings,
-            &mut service,
-            report,
-        )
+        HealthCheck::read(line, (back, &lines), check_timeouts, &mut service, report)
     };
     let checks: Vec<HealthCheck> = servers.iter().map(read_check).collect();
     if servers.iter().any(|(_, own)| own.has("on-marked-up")) {

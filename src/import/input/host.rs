@@ -8,6 +8,9 @@ use std::path::Path;
 /// The part of a script that is read, in bytes.
 const LONGEST_SCRIPT: u64 = 64 * 1024;
 
+/// The line to decide for each script that stays a command. No analysis shows what a script needs or does.
+pub(crate) const UNCONVERTED_SCRIPT: &str = "now runs without root, as the daemon's user, and only its exit status counts; rewrite it if it needs root, or if it acts itself, for example by stopping keepalived";
+
 const WRITABLE: &str = "chinthe doesn't run a file that others than its owner can change; use `chmod go-w` on it and its directories";
 const NO_INTERPRETER: &str = "chinthe starts no shell for it; add `#!/bin/sh` as its first line";
 
@@ -25,8 +28,6 @@ pub struct Host<'n> {
 /// A file that a configuration names.
 #[derive(Debug, Clone, Default)]
 pub struct HostFile {
-    /// Whether every user may run it.
-    pub is_public: bool,
     /// Whether some users may not read it.
     pub is_secret: bool,
     /// Why chinthe doesn't run it, whichever user the daemon has.
@@ -66,8 +67,6 @@ fn read_file(path: &str) -> Option<HostFile> {
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(LONGEST_SCRIPT).read_to_end(&mut start));
     let is_script = start.starts_with(b"#!");
-    // The interpreter has to read a script.
-    let needed = if is_script { 0o005 } else { 0o001 };
     let mode = metadata.permissions().mode();
     let flaw = if mode & 0o022 != 0 || is_in_writable_directory(Path::new(path)) {
         Some(WRITABLE)
@@ -75,7 +74,6 @@ fn read_file(path: &str) -> Option<HostFile> {
         (read.is_ok() && !is_script && !start.starts_with(b"\x7fELF")).then_some(NO_INTERPRETER)
     };
     Some(HostFile {
-        is_public: mode & needed == needed,
         is_secret: mode & 0o004 == 0,
         flaw,
         script: if is_script {
@@ -119,49 +117,4 @@ pub(crate) fn code_of(command: &[String], host: Host<'_>) -> String {
         .flat_map(|script| script.lines())
         .filter(|line| !line.trim_start().starts_with('#'));
     lines.fold(command.join(" "), |code, line| code + "\n" + line)
-}
-
-/// Whether a command shows that it needs root: by the permissions of its program, by the programs
-/// that it runs, or by the files that it writes.
-pub(crate) fn needs_root(command: &[String], host: Host<'_>) -> bool {
-    let is_private = command
-        .first()
-        .and_then(|program| (host.file)(program))
-        .is_some_and(|file| !file.is_public);
-    let has = |words: &[&str], wanted: &str| {
-        words
-            .iter()
-            .any(|word| wanted.split(' ').any(|one| one == *word))
-    };
-    is_private
-        || code_of(command, host)
-            .replace(['"', '\''], "")
-            .split(['\n', ';', '|', '&', '(', '`'])
-            .any(|statement| {
-                let words: Vec<&str> = statement
-                    .split_whitespace()
-                    .map(|word| word.rsplit('/').next().unwrap_or(word))
-                    .collect();
-                let is_service =
-                    has(&words, "systemctl service") || statement.contains("/etc/init.d/");
-                // The name of a log is often in a variable.
-                let is_write = statement.contains("=/var/log/")
-                    || [">", "> ", "tee ", "tee -a ", "touch "]
-                        .iter()
-                        .any(|operator| {
-                            let mut targets = statement.split(operator).skip(1);
-                            targets.any(|target| {
-                                ["/var/log/", "/var/lib/", "/var/run/", "/run/", "/etc/"]
-                                    .iter()
-                                    .any(|directory| target.starts_with(directory))
-                            })
-                        });
-                is_write
-                    || has(
-                        &words,
-                        "sudo su runuser iptables nft conntrackd killall pkill docker",
-                    )
-                    || is_service && has(&words, "start stop restart reload")
-                    || has(&words, "ip") && has(&words, "add del delete replace set flush")
-            })
 }

@@ -9,9 +9,10 @@ use chinthe_config::options::{self as key, Setting};
 use super::script;
 use super::unconverted::remark;
 use super::values::parse_seconds;
+use crate::input::host::UNCONVERTED_SCRIPT;
 use crate::input::line::{Line, Unconverted};
 use crate::input::patterns::from_pcre;
-use crate::input::report::Severity::{Decide, ToDo};
+use crate::input::report::Severity::Decide;
 use crate::input::report::{Report, contains};
 use crate::model::options::Options;
 use crate::model::services::Service;
@@ -143,11 +144,7 @@ impl<'s> Checker<'s> {
                     key::SERVICE_CHECK_COMMAND,
                     list(script::read_reported_command(line, report)),
                 );
-                line.remark(
-                    ToDo,
-                    "runs as the daemon's user; make sure that it works without root",
-                    report,
-                );
+                line.remark(Decide, UNCONVERTED_SCRIPT, report);
                 "exec"
             }
             _ => "tcp",

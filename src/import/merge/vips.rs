@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use chinthe_core::Weight;
 
-use crate::input::host::{Host, code_of, flaw, needs_root};
+use crate::input::host::{Host, UNCONVERTED_SCRIPT, code_of, flaw};
 use crate::input::report::{Report, Severity};
 use crate::input::words::{unique_name, valid_name};
 use crate::keepalived::{
@@ -338,18 +338,11 @@ impl<'a> VipMerger<'a> {
             None if script.watched.is_some() || checks_process(&script.command) => {
                 (script.clone(), None)
             }
-            None if needs_root(&script.command, self.host) => (
-                script.clone(),
-                Some((
-                    Severity::LeftOut,
-                    "it needs root, but runs as the daemon's user",
-                )),
-            ),
             None => {
-                let text = "runs as the daemon's user; make sure that it works without root";
-                let reported =
-                    flaw(&script.command, self.host).map(|reason| (Severity::LeftOut, reason));
-                (script.clone(), reported.or(Some((Severity::ToDo, text))))
+                if let Some(reason) = flaw(&script.command, self.host) {
+                    report.left_out(script.line, format!("script {name}: {reason}"));
+                }
+                (script.clone(), Some((Severity::Decide, UNCONVERTED_SCRIPT)))
             }
         };
         if let Some((severity, text)) = remark {

@@ -2048,20 +2048,16 @@ listen web
 }
 
 #[test]
-fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
+fn a_script_that_needs_a_shell_or_haproxy_is_reported() {
     let file = |path: &str| {
         let script = match path {
             "/proxy" => "#!/bin/sh\npidof haproxy",
-            "/restart" => "#!/bin/sh\ncurl localhost || systemctl restart nginx",
-            "/log" => "#!/bin/sh\nLOG=\"/var/log/check\"\ncurl localhost >>$LOG",
-            "/state" => "#!/bin/sh\ncurl localhost > /run/state",
-            "/plain" | "/private" => {
+            "/plain" => {
                 "#!/bin/sh\n# Not for haproxy, and without sudo.\nsystemctl is-active nginx"
             }
             _ => return None,
         };
         Some(HostFile {
-            is_public: path != "/private",
             script: script.to_owned(),
             ..HostFile::default()
         })
@@ -2071,10 +2067,6 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
         ("c", "/missing", None),
         ("c", "/proxy", Some("haproxy no longer runs")),
         ("haproxy", "/missing", Some("haproxy no longer runs")),
-        ("c", "/restart", Some("needs root")),
-        ("c", "/log", Some("needs root")),
-        ("c", "/state", Some("needs root")),
-        ("c", "/private", Some("needs root")),
         ("c", "/plain | grep x", Some("shell")),
         ("c", "killall -0 -r ng.*", Some("by its name")),
         ("c", "pkill -0 ^web$", Some("by its name")),
@@ -2103,6 +2095,26 @@ fn a_script_that_needs_root_a_shell_or_haproxy_is_reported() {
             expected.is_none_or(|text| reported[0].contains(text)),
             "{command}: {reported:?}"
         );
+    }
+}
+
+#[test]
+fn each_script_that_is_not_converted_is_one_line_to_decide() {
+    for (command, expected) in [
+        ("/check", 1),
+        ("ping -c 1 gateway", 1),
+        ("pidof nginx || killall keepalived", 1),
+        ("killall -0 nginx", 0),
+    ] {
+        let text = format!(
+            "vrrp_script c {{\n script \"{command}\"\n}}\n{INSTANCE} track_script {{ c }}\n}}\n"
+        );
+        let mut lines = remarks(
+            &import_texts(&text, "").expect("it has a VIP"),
+            Severity::Decide,
+        );
+        lines.retain(|line| line.contains("without root") && line.contains("exit status"));
+        assert_eq!(lines.len(), expected, "{command}");
     }
 }
 

@@ -26,6 +26,9 @@ use crate::support::servers::run;
 use rows::{HAPROXY, KEEPALIVED, Row};
 use script::Server;
 
+/// A part of the line that `import` has for each script.
+const OF_EACH_SCRIPT: &str = "only its exit status counts";
+
 pub(super) const TESTS: &[Test] = &[
     test_fn!(outside every_keyword_of_a_check_that_the_importer_accepts_has_a_row),
     test_fn!(haproxy_sends_the_same_bytes_and_has_the_same_verdicts),
@@ -181,6 +184,7 @@ impl Stage {
             .report
             .iter()
             .filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo))
+            .filter(|line| !line.text.contains(OF_EACH_SCRIPT))
             .collect();
         assert!(differences.is_empty(), "{differences:#?}");
         fs::write(self.directory.join("haproxy.cfg"), file)?;
@@ -491,7 +495,7 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         let imported = chinthe_import::import(&[("keepalived.conf".into(), file.clone())], &[], Host::this("ha1"))?;
         // These are reported for every virtual server and every single file, and don't concern the
         // checks.
-        let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes");
+        let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes") || text.contains(OF_EACH_SCRIPT);
         let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !is_general(&line.text));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);
         let directory = &stage.directory;
