@@ -164,6 +164,11 @@ pub(super) fn read(
             )
         };
         line.remark(severity, text, report);
+    } else if is_name && options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some() {
+        let text = format!(
+            "{owner}: `maxconn` now counts for each address of its name; if one machine has several of them, write one address instead of the name"
+        );
+        report.add(line.number, Severity::Decide, text);
     } else if is_name {
         report.note(
             line.number,

@@ -2119,6 +2119,25 @@ fn each_script_that_is_not_converted_is_one_line_to_decide() {
 }
 
 #[test]
+fn the_limit_of_a_server_with_a_name_is_a_line_to_decide() {
+    for (lines, expected) in [
+        ("server a db.test:80 maxconn 5", 1),
+        ("default-server maxconn 5\n server a db.test:80", 1),
+        ("server a db.test:80", 0),
+        ("server a 10.0.0.1:80 maxconn 5", 0),
+    ] {
+        let imported = import_texts("", &format!("listen db\n bind :80\n {lines}\n"))
+            .expect("it has a service");
+        assert_eq!(
+            remarks(&imported, Severity::Decide).len(),
+            expected,
+            "{lines}"
+        );
+        assert_eq!(config(&imported).services.len(), 1, "it stays enabled");
+    }
+}
+
+#[test]
 fn what_keepalived_ignores_is_reported() {
     for (lines, named) in [
         (

@@ -146,7 +146,8 @@ impl<'a> Proxies<'a> {
         })
     }
 
-    /// Writes haproxy.cfg and its import, which has to be complete. Returns the path of haproxy.cfg.
+    /// Writes haproxy.cfg and its import, in which only the limit of a name may need a decision.
+    /// Returns the path of haproxy.cfg.
     pub(super) fn write_files(&self, servers: &[Server]) -> Result<PathBuf, Box<dyn Error>> {
         let file = self.chinthe.config().with_file_name("haproxy.cfg");
         fs::write(&file, haproxy_cfg::text(self.plan, servers))?;
@@ -155,8 +156,17 @@ impl<'a> Proxies<'a> {
             .command()
             .args(["import", "--haproxy"])
             .arg(&file)
-            .succeed()?;
-        fs::write(self.chinthe.config(), imported)?;
+            .output()?;
+        let report = String::from_utf8_lossy(&imported.stderr);
+        let is_expected = |line: &str| {
+            !line.contains("left out: ") && !line.contains("decide: ")
+                || line.contains("`maxconn` now counts for each address")
+        };
+        assert!(
+            !imported.stdout.is_empty() && report.lines().all(is_expected),
+            "{report}"
+        );
+        fs::write(self.chinthe.config(), imported.stdout)?;
         Ok(file)
     }
 
