@@ -114,9 +114,40 @@ pub(super) fn read(
         );
     }
     instance.advertised_on.clone_from(&instance.interface);
+    scripts.extend(track_own_interface(block, &mut instance, &addresses));
     let mut vips = by_interface(&instance, addresses, report);
     super::routes::read(block, &mut vips, report);
     (vips, scripts)
+}
+
+/// keepalived tracks the `interface` of an instance, without a weight. chinthe tracks only the
+/// interfaces of the addresses by itself, so any other one needs the check that this returns.
+fn track_own_interface(
+    block: &Line,
+    instance: &mut Instance,
+    addresses: &Addresses,
+) -> Option<Script> {
+    let find = |keyword| {
+        block
+            .children()
+            .iter()
+            .find(|line| line.keyword() == keyword)
+    };
+    let line = find("interface")?.number;
+    let mut devices = addresses.iter().map(|(_, device)| device.as_ref());
+    let has_address = devices.any(|device| device.is_none_or(|name| *name == instance.interface));
+    if has_address || find("dont_track_primary").is_some() {
+        return None;
+    }
+    let script = script::of_interface(&instance.interface, line);
+    let tracked = &mut instance.tracked_scripts;
+    tracked.retain(|other| other.name != script.name);
+    tracked.push(TrackedScript {
+        name: script.name.clone(),
+        line,
+        weight: None,
+    });
+    Some(script)
 }
 
 /// Copies `instance` for each interface that has some of the `addresses`.

@@ -2138,6 +2138,24 @@ fn the_limit_of_a_server_with_a_name_is_a_line_to_decide() {
 }
 
 #[test]
+fn an_instance_tracks_its_interface_if_no_address_is_on_it() {
+    for (device, line, is_tracked) in [
+        ("dev eth1", "", true),
+        ("dev eth1", "track_interface { eth2 }", true),
+        ("dev eth1", "dont_track_primary", false),
+        ("dev eth2", "", false),
+        ("", "", false),
+    ] {
+        let text = format!(
+            "vrrp_instance v {{\n interface eth2\n {line}\n virtual_ipaddress {{\n 10.0.0.1 {device}\n}}\n}}"
+        );
+        let toml = import_texts(&text, "").expect("it has a VIP").toml;
+        let track = r#"track = [{ check = "interface-eth2", weight = 0 }]"#;
+        assert_eq!(toml.contains(track), is_tracked, "{toml}");
+    }
+}
+
+#[test]
 fn what_keepalived_ignores_is_reported() {
     for (lines, named) in [
         (
