@@ -80,8 +80,8 @@ A report on standard error lists the repaired lines, and ends with what you have
 Exit status: 0 everything was converted, 1 parts were left out or need a decision, 2 nothing was written.
 
 Examples:
-  chinthe import --keepalived ha1.conf ha2.conf --output chinthe.toml
-  chinthe import --keepalived keepalived.conf --haproxy haproxy.cfg")]
+  chinthe import --keepalived ha1.conf ha2.conf --node ha1=192.0.2.21 --node ha2=192.0.2.22
+  chinthe import --keepalived keepalived.conf --haproxy haproxy.cfg --output chinthe.toml")]
     Import(ImportArguments),
     /// Take a VIP over from running keepalived nodes
     #[command(after_help = "\
@@ -333,6 +333,9 @@ pub(super) struct ImportArguments {
     /// HAProxy's configuration files or directories, in the order of its `-f` options
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub(super) haproxy: Vec<PathBuf>,
+    /// A load balancer node; once for each, in the order of keepalived's files
+    #[arg(long, value_name = "NAME=ADDRESS", value_parser = parse_node)]
+    pub(super) node: Vec<(String, IpAddr)>,
     /// Write the configuration to this new file instead of standard output
     #[arg(long, value_name = "FILE")]
     pub(super) output: Option<PathBuf>,

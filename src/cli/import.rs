@@ -33,7 +33,8 @@ fn convert(arguments: &ImportArguments) -> Result<import::Imported, Failure> {
         .flat_map(|path| haproxy_files(path))
         .collect();
     let haproxy = read_all(&haproxy)?;
-    let imported = import::import(
+    let imported = import::import_for_nodes(
+        &arguments.node,
         &keepalived,
         &haproxy,
         import::Host::this(&ThisHost.hostname()),

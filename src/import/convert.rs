@@ -1,5 +1,7 @@
 //! The steps of an import, from the texts of the files to the validated result.
 
+use std::net::IpAddr;
+
 use chinthe_config::{self as config, Failure, LARGEST_FILE};
 use thiserror::Error;
 
@@ -65,7 +67,21 @@ pub fn import<'n>(
     haproxy: &[(String, String)],
     host: impl Into<Host<'n>>,
 ) -> Result<Imported, ImportError> {
-    let host = host.into();
+    import_for_nodes(&[], keepalived, haproxy, host.into())
+}
+
+/// Like [`import`], with the name and the address of each node, which become `[cluster.nodes]`.
+///
+/// A file of keepalived belongs to the node whose address or name it shows. The other files get the
+/// other nodes in their order. Fails if `named` is not empty and has fewer nodes than there are such
+/// files, or has a name or an address twice.
+pub fn import_for_nodes(
+    named: &[(String, IpAddr)],
+    keepalived: &[(String, String)],
+    haproxy: &[(String, String)],
+    host: Host<'_>,
+) -> Result<Imported, ImportError> {
+    check_nodes(named, keepalived.len())?;
     if keepalived.is_empty() && haproxy.is_empty() {
         return Err(Failure::new("no file to import", NAME_FILES).into());
     }
@@ -99,7 +115,7 @@ pub fn import<'n>(
         proxies.push(haproxy::read(files, host, &mut report));
         reports.push(report);
     }
-    let cluster = cluster::combine(&nodes, proxies, host, &mut reports);
+    let cluster = cluster::combine(&nodes, named, proxies, host, &mut reports);
     let report = reports
         .iter()
         .flat_map(|report| &report.lines)
@@ -122,6 +138,25 @@ pub fn import<'n>(
     }
     let vips = cluster.vips.iter().map(|vip| vip.name.clone()).collect();
     Ok(Imported { toml, vips, report })
+}
+
+fn check_nodes(named: &[(String, IpAddr)], files: usize) -> Result<(), Failure> {
+    let hint = "give one `--node NAME=ADDRESS` for each node, in the order of keepalived's files";
+    if (1..files).contains(&named.len()) {
+        let message = format!(
+            "`--keepalived` has the files of {files} nodes, but `--node` names only {}",
+            named.len()
+        );
+        return Err(Failure::new(message, hint));
+    }
+    for (index, (name, address)) in named.iter().enumerate() {
+        let mut earlier = named[..index].iter();
+        if earlier.any(|(other, at)| other == name || at == address) {
+            let message = format!("`--node {name}={address}` repeats a name or an address");
+            return Err(Failure::new(message, hint));
+        }
+    }
+    Ok(())
 }
 
 /// Finds the placeholders of Jinja, Go templates, ERB and similar engines.

@@ -38,6 +38,6 @@ mod toml_text;
 
 mod convert;
 
-pub use self::convert::{ImportError, Imported, check_keywords, import};
+pub use self::convert::{ImportError, Imported, check_keywords, import, import_for_nodes};
 pub use self::input::host::{Host, HostFile};
 pub use self::input::report::{ReportLine, Severity};

@@ -27,9 +27,11 @@ pub(crate) struct Cluster {
     pub(crate) services: Vec<Service>,
 }
 
-/// The first `reports` are those of `nodes`, in the same order.
+/// The first `reports` are those of `nodes`, in the same order. `given` is empty, or has a node for
+/// each file and possibly more.
 pub(crate) fn combine(
     nodes: &[KeepalivedFile],
+    given: &[(String, IpAddr)],
     proxies: Vec<(Vec<Service>, Options)>,
     host: Host<'_>,
     reports: &mut [Report],
@@ -55,20 +57,28 @@ pub(crate) fn combine(
         let text = "`maxconn` of `global` now also counts the connections and idle UDP sessions of keepalived's virtual servers; raise `proxy.max_connections`, or remove it";
         reports[nodes.len()].left_out(0, text);
     }
-    let addresses = node_addresses(nodes);
-    let names = node_names(nodes, &addresses, host.name, reports);
+    let mut addresses = node_addresses(nodes);
+    let mut names = node_names(nodes, host.name, reports);
     let mut seeds: Vec<IpAddr> = addresses.iter().flatten().copied().collect();
     for peer in peers(nodes) {
         if !seeds.contains(&peer) {
             seeds.push(peer);
         }
     }
+    let vrrp_peers = seeds.clone();
+    if !given.is_empty() {
+        let ordered = in_order_of_files(given, nodes, &names, &addresses).into_iter();
+        (names, addresses) = ordered.map(|(name, address)| (name, Some(address))).unzip();
+        seeds = addresses.iter().flatten().copied().collect();
+    }
+    report_names(nodes, &names, &addresses, reports);
     // The services that replace haproxy. Those that are not enabled yet count as soon as they are.
     let of_haproxy = services
         .iter()
         .filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
-    let (vips, checks) = VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &seeds);
+    let (vips, checks) =
+        VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &vrrp_peers);
     let of_keepalived = services
         .iter_mut()
         .filter(|service| service.file < nodes.len());
@@ -89,7 +99,8 @@ pub(crate) fn combine(
             .instances
             .iter()
             .flat_map(|(_, node)| node.peers.iter().chain(&node.source));
-        vip.instances.len() < addresses.collect::<HashSet<_>>().len().max(2)
+        given.len() > nodes.len()
+            || vip.instances.len() < addresses.collect::<HashSet<_>>().len().max(2)
     };
     if vips.iter().any(lacks_a_node) {
         let text = format!(
@@ -97,24 +108,8 @@ pub(crate) fn combine(
         );
         reports[0].add(0, Severity::Decide, text);
     }
-    let is_ipv4 = vips
-        .first()
-        .and_then(|vip| vip.addresses.first())
-        .is_some_and(|first| !first.contains(':'));
-    if seeds.is_empty() && is_ipv4 {
-        let text = "no node's address is known: nodes in the VIP's subnet find each other by multicast; add them to `seeds`, so that a missing one is reported";
-        reports[0].for_operator(0, text);
-    } else if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
-        let severity = if vips.is_empty() {
-            Severity::ToDo
-        } else {
-            Severity::LeftOut
-        };
-        reports[0].add(
-            0,
-            severity,
-            "no node's address is known: add the nodes to `seeds`",
-        );
+    if seeds.is_empty() && !(vips.is_empty() && services.is_empty()) {
+        ask_for_addresses(&vips, &mut reports[0]);
     }
     let mut members: Vec<(String, IpAddr)> = Vec::new();
     for (index, (name, address)) in names.into_iter().zip(addresses).enumerate() {
@@ -137,6 +132,57 @@ pub(crate) fn combine(
         vips,
         services,
     }
+}
+
+/// Reports that the files have no node's address.
+fn ask_for_addresses(vips: &[Vip], report: &mut Report) {
+    // chinthe's multicast needs an IPv4 address of the node on a VIP's interface. The files show one
+    // only where keepalived sends its own advertisements by IPv4.
+    let has_multicast = |vip: &Vip| {
+        vip.instances.iter().all(|(_, instance)| {
+            instance.interface == instance.advertised_on
+                && instance.advertised.first().is_some_and(IpAddr::is_ipv4)
+        })
+    };
+    let (severity, consequence) = match vips.first().map(has_multicast) {
+        None => (Severity::ToDo, "each node runs alone"),
+        Some(true) => (
+            Severity::ToDo,
+            "the nodes find each other by multicast, and one that never starts is not reported",
+        ),
+        Some(false) => (Severity::Decide, "the nodes may not find each other"),
+    };
+    let text = format!(
+        "no node's address is known, so {consequence}; import again with `--node NAME=ADDRESS` for each node"
+    );
+    report.add(0, severity, text);
+}
+
+/// Sorts the nodes of `--node` like their `files`, which show these `names` and `addresses`. Nodes
+/// without a file come last.
+fn in_order_of_files(
+    given: &[(String, IpAddr)],
+    files: &[KeepalivedFile],
+    names: &[String],
+    addresses: &[Option<IpAddr>],
+) -> Vec<(String, IpAddr)> {
+    let mut left = given.to_vec();
+    let mut owners = vec![None; files.len()];
+    let mut assign = |is_owner: &dyn Fn(usize, &str, IpAddr) -> bool| {
+        for (file, owner) in owners.iter_mut().enumerate() {
+            if owner.is_none() {
+                let found = left
+                    .iter()
+                    .position(|(name, address)| is_owner(file, name, *address));
+                *owner = found.map(|position| left.remove(position));
+            }
+        }
+    };
+    assign(&|file, _, address| addresses[file] == Some(address));
+    assign(&|file, name, _| names[file] == name);
+    assign(&|file, _, address| peers(&files[file..=file]).all(|peer| peer != address));
+    assign(&|_, _, _| true);
+    owners.into_iter().flatten().chain(left).collect()
 }
 
 /// The name of the only service, unless that names a role: "cluster master" reads like the state of
@@ -198,12 +244,7 @@ const EXAMPLE_ID: &str = "LVS_DEVEL";
 /// Names each node after its `router_id` or file. A single node without either has the `hostname`
 /// of this machine. If two nodes had the same name, all are named after their files, their
 /// directories, or numbered.
-fn node_names(
-    nodes: &[KeepalivedFile],
-    addresses: &[Option<IpAddr>],
-    hostname: &str,
-    reports: &mut [Report],
-) -> Vec<String> {
+fn node_names(nodes: &[KeepalivedFile], hostname: &str, reports: &[Report]) -> Vec<String> {
     let paths = || {
         reports[..nodes.len()]
             .iter()
@@ -225,8 +266,16 @@ fn node_names(
     let is_distinct =
         |names: &Vec<String>| names.iter().collect::<HashSet<_>>().len() == nodes.len();
     let candidates = [wanted, by_file, by_directory, by_number];
-    let names = candidates.into_iter().find(is_distinct).unwrap_or_default();
-    for (index, (name, address)) in names.iter().zip(addresses).enumerate() {
+    candidates.into_iter().find(is_distinct).unwrap_or_default()
+}
+
+fn report_names(
+    nodes: &[KeepalivedFile],
+    names: &[String],
+    addresses: &[Option<IpAddr>],
+    reports: &mut [Report],
+) {
+    for (index, (name, address)) in names.iter().zip(addresses).enumerate().take(nodes.len()) {
         if nodes[index].instances.is_empty() {
             continue;
         }
@@ -242,7 +291,6 @@ fn node_names(
             reports[index].for_operator(line, text);
         }
     }
-    names
 }
 
 /// `ha1` for `keepalived-ha1.conf`.

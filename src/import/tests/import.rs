@@ -181,7 +181,7 @@ fn haproxy_cfg_alone_makes_services_without_seeds() {
     let imported = import_texts("", HAPROXY).expect("the file has a service");
     assert_reported(
         &imported,
-        "to do: haproxy.cfg: no node's address is known: add the nodes to `seeds`",
+        "to do: haproxy.cfg: no node's address is known, so each node runs alone; import again with `--node NAME=ADDRESS` for each node",
     );
     let config = config(&imported);
     assert!(config.vips.is_empty() && config.cluster.seeds.is_empty());
@@ -260,7 +260,12 @@ fn scripts_that_do_not_check_haproxy_become_checks() {
         &imported,
         "repaired: keepalived-n1.conf:19: removed `missing`: there is no such script, so keepalived ignores it, too",
     );
-    assert_lacks_only_priorities(&imported);
+    assert_eq!(remarks(&imported, Severity::LeftOut), [""; 0]);
+    let open = remarks(&imported, Severity::Decide);
+    assert!(
+        matches!(&open[..], [_priorities, script] if script.contains("script apiserver")),
+        "{open:#?}"
+    );
 }
 
 #[test]
@@ -1007,7 +1012,12 @@ fn the_address_family_of_a_name_is_carried_over() {
         (prefer, "server a ipv4@10.0.0.3:80", None),
     ] {
         let imported = listen(&format!("{defaults}{line} check resolvers dns"));
-        assert!(imported.is_complete(), "{line}: {:?}", imported.report);
+        assert_eq!(
+            imported.is_complete(),
+            !line.contains("maxconn"),
+            "{line}: {:?}",
+            imported.report
+        );
         let written = imported.toml.split_once("family = \"");
         let family = written.and_then(|(_, rest)| rest.split('"').next());
         assert_eq!(family, expected, "{defaults}{line}");
@@ -2152,6 +2162,70 @@ fn an_instance_tracks_its_interface_if_no_address_is_on_it() {
         let toml = import_texts(&text, "").expect("it has a VIP").toml;
         let track = r#"track = [{ check = "interface-eth2", weight = 0 }]"#;
         assert_eq!(toml.contains(track), is_tracked, "{toml}");
+    }
+}
+
+/// Imports two files with the priorities 150 and 100. The first one also has `line`. Each of the
+/// `nodes` is a name and the last byte of an address.
+fn import_pair(line: &str, address: &str, nodes: &[(&str, u8)]) -> Result<Imported, ImportError> {
+    let text = |priority, line| {
+        format!(
+            "vrrp_instance v {{\n interface eth1\n priority {priority}\n {line}\n virtual_ipaddress {{\n {address}\n}}\n}}"
+        )
+    };
+    let keepalived = files(&[("one.conf", &text(150, line)), ("two.conf", &text(100, ""))]);
+    let node = |(name, host): &(&str, u8)| ((*name).to_owned(), [10, 0, 0, *host].into());
+    let nodes: Vec<_> = nodes.iter().map(node).collect();
+    chinthe_import::import_for_nodes(&nodes, &keepalived, &[], "this-host".into())
+}
+
+#[test]
+fn a_file_belongs_to_the_node_that_it_shows_or_else_to_the_next_one() {
+    for (line, nodes, first) in [
+        ("", [("a", 1), ("b", 2)], "a"),
+        ("", [("two", 1), ("b", 2)], "b"),
+        ("unicast_src_ip 10.0.0.2", [("a", 1), ("b", 2)], "b"),
+        ("unicast_peer { 10.0.0.1 }", [("a", 1), ("b", 2)], "b"),
+    ] {
+        let imported = import_pair(line, "10.0.0.9", &nodes).expect("it has a VIP");
+        assert!(
+            imported
+                .report
+                .iter()
+                .all(|line| line.severity == Severity::Note)
+        );
+        let config = config(&imported);
+        assert_eq!(config.vips[0].priority.on(first), Some(&150), "{line}");
+        assert_eq!(config.cluster.nodes["b"].to_string(), "10.0.0.2");
+    }
+}
+
+#[test]
+fn too_few_or_repeated_nodes_are_refused() {
+    for nodes in [
+        &[("a", 1)][..],
+        &[("a", 1), ("a", 2)],
+        &[("a", 1), ("b", 1)],
+    ] {
+        let error = import_pair("", "10.0.0.9", nodes).expect_err("the nodes are wrong");
+        assert!(error.to_string().contains("`--node"), "{error}");
+    }
+}
+
+#[test]
+fn the_addresses_of_the_nodes_are_needed_where_multicast_may_not_connect_them() {
+    for (address, has_multicast) in [
+        ("10.0.0.9", true),
+        ("10.1.0.9 dev eth2", false),
+        ("fd00::9", false),
+    ] {
+        let is_complete = |nodes| {
+            import_pair("", address, nodes)
+                .expect("it has a VIP")
+                .is_complete()
+        };
+        assert_eq!(is_complete(&[]), has_multicast, "{address}");
+        assert!(is_complete(&[("a", 1), ("b", 2)]), "{address}");
     }
 }
 
