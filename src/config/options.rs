@@ -285,7 +285,7 @@ settings! {
         "The cluster's name. Nodes ignore messages from clusters with other names.";
     CLUSTER_SEEDS: Vec<Endpoint> = "cluster.seeds", Kind::List(&Kind::Endpoint(Some(PEER_PORT))),
         Optional("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
-        "Addresses or names of nodes to contact first. Default: the addresses in `[cluster.nodes]`. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. With [], nodes find each other by multicast if they have an IPv4 address in the subnet of the first virtual IP; a node that never starts is then not reported.";
+        "Addresses or names of nodes to contact first. Default: the addresses in `[cluster.nodes]`. One reachable seed is enough; the node itself may be in the list. The default port is 7780/udp. With [], nodes find each other by multicast, and need an IPv4 address on the interface of a virtual IP to start; a node that never starts is then not reported.";
     CLUSTER_SECRET_FILE: PathBuf = "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,

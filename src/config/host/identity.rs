@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 use chinthe_wire::any_address;
 
+use super::interfaces::{self, Interface};
 use crate::errors::Failure;
 use crate::file::is_name;
-use crate::model::{Config, Endpoint, Identity, Vip};
+use crate::model::{Announce, Config, Endpoint, Identity, Vip};
 use crate::options::PEER_PORT;
 
 const NAME_CHARACTERS: &str = "letters, digits, `-`, `_` and `.`";
@@ -52,6 +53,11 @@ pub trait Host {
             .filter(|ip| !ip.is_unspecified())
     }
 
+    /// The network interfaces.
+    fn interfaces(&self) -> Vec<Interface> {
+        interfaces::list()
+    }
+
     /// The hostname.
     fn hostname(&self) -> String {
         rustix::system::uname()
@@ -73,9 +79,12 @@ impl Host for ThisHost {}
 /// else the hostname. The address is that entry's, else a local seed, else the source address for
 /// packets to a seed, else the source address for packets to a virtual IP. A virtual IP that was
 /// left on this host is never the node's own address, and neither is the loopback address of a
-/// seed's name. A node that knows no others can do without an address, and so can one without
-/// virtual IPs that has only their names: then it is the loopback address. [`address_for_seeds`]
-/// corrects the choice when names resolve later.
+/// seed's name. A node without virtual IPs can do without an address if it knows no others, or only
+/// their names: then it is the loopback address. [`address_for_seeds`] corrects the choice when
+/// names resolve later.
+///
+/// A node that has virtual IPs and knows no others looks for them by multicast. It needs an IPv4
+/// address on the interface of a virtual IP, and uses that one.
 pub fn identify(
     config: &Config,
     chosen: Option<&str>,
@@ -95,7 +104,12 @@ pub fn identify(
         Some(address) => *address,
         None => {
             let seeds = seed_addresses(config, |name| host.resolve(name));
-            own_address(config, &name, &seeds, host).ok_or_else(no_address)?
+            let failure = if knows_no_node(config) {
+                no_multicast
+            } else {
+                no_address
+            };
+            own_address(config, &name, &seeds, host).ok_or_else(failure)?
         }
     };
     Ok(Identity { name, address })
@@ -190,6 +204,40 @@ fn no_address() -> Failure {
     )
 }
 
+fn no_multicast() -> Failure {
+    Failure::new(
+        "this node can't look for other nodes: `seeds` is empty, and multicast needs an IPv4 address of this machine on a VIP's interface",
+        "remove `seeds`, and list the name and the address of each node in `[cluster.nodes]`, also of a single one",
+    )
+}
+
+fn knows_no_node(config: &Config) -> bool {
+    config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty()
+}
+
+/// The IPv4 addresses on the interfaces that carry beacons. `None` if one of these interfaces is
+/// missing, which is another error.
+fn multicast_sources(config: &Config, name: &str, host: &impl Host) -> Option<Vec<IpAddr>> {
+    let interfaces = host.interfaces();
+    let mut sources = Vec::new();
+    for vip in config
+        .vips
+        .iter()
+        .filter(|vip| vip.announce != Announce::Route)
+    {
+        let wanted = vip.interface.on(name)?;
+        let interface = interfaces.iter().find(|found| found.name == *wanted)?;
+        sources.extend(
+            interface
+                .addresses
+                .iter()
+                .map(ipnet::IpNet::addr)
+                .filter(IpAddr::is_ipv4),
+        );
+    }
+    Some(sources)
+}
+
 fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) -> Option<IpAddr> {
     // The address owner has the priority 255: RFC 9568 section 5.2.4.
     let vips = config
@@ -203,11 +251,18 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
             .filter(is_own)
     };
 
+    let is_alone = knows_no_node(config);
+    if is_alone
+        && !config.vips.is_empty()
+        && let Some(sources) = multicast_sources(config, name, host)
+    {
+        // Other nodes reply to the source of a beacon, which is the first address of its interface.
+        return sources.into_iter().find(is_own);
+    }
     let local_seed = seeds
         .iter()
         .copied()
         .find(|seed| is_own(seed) && host.is_local(*seed));
-    let is_alone = config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
     let has_only_names =
         seeds.is_empty() && !config.cluster.seeds.is_empty() && config.cluster.nodes.is_empty();
     // A node with virtual IPs waits for its network: it would take them without contact to the
@@ -263,6 +318,14 @@ mod tests {
     }
 
     impl Host for Fake {
+        fn interfaces(&self) -> Vec<Interface> {
+            vec![Interface {
+                name: "eth1".into(),
+                is_up: true,
+                has_carrier: true,
+                addresses: self.local.iter().map(|ip| (*ip).into()).collect(),
+            }]
+        }
         fn is_local(&self, address: IpAddr) -> bool {
             self.local.contains(&address)
         }
@@ -393,6 +456,15 @@ mod tests {
         let seeds = "[\"192.168.56.22\"]";
         assert_eq!(identity(seeds, "{}", None, &host(&[])), Err(no_address()));
         assert_eq!(identity("[]", NODES, None, &host(&[])), Err(no_address()));
+    }
+
+    #[test]
+    fn a_node_without_seeds_needs_an_ipv4_address_on_the_interface_of_a_vip() {
+        let text = "[cluster]\nname = 'c'\nseeds = []\n[[vip]]\nname = 'v'\naddress = '192.0.2.69'\ninterface = 'eth1'";
+        let config = parse(text, "test.toml").expect("the text is valid").0;
+        let address = |local| identify(&config, None, &host(local)).map(|found| found.address);
+        assert_eq!(address(&["192.0.2.69", "10.0.0.1"]), Ok(ip("10.0.0.1")));
+        assert_eq!(address(&["192.0.2.69", "fe80::1"]), Err(no_multicast()));
     }
 
     #[test]

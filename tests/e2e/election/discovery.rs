@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 
 use chinthe_lab::{ConfigSource, Sandbox};
 
+use crate::support::cluster::members;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_none;
 use crate::support::program::Program;
@@ -14,6 +15,7 @@ use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_without_seeds_find_each_other_by_multicast),
+    test_fn!(nodes_without_seeds_meet_if_the_vip_is_outside_their_subnet).long(),
     test_fn!(nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes).long(),
     test_fn!(nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late).long(),
 ];
@@ -36,6 +38,17 @@ fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome
     ha1.machine().add_address(VIP, 32)?;
     ha1.start()?;
     Ok(scene.await_home()?)
+}
+
+fn nodes_without_seeds_meet_if_the_vip_is_outside_their_subnet(sandbox: Sandbox) -> Outcome {
+    let text = "[cluster]\nname = 'myweb'\nseeds = []\n\
+                [[vip]]\nname = 'vi_1'\naddress = '198.51.100.10/24'\ninterface = 'eth1'";
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text(text.into()))
+        .start()?;
+    Ok(lab.wait_for("the nodes to meet", WAIT_TIMEOUT, || {
+        lab.nodes().iter().all(|node| members(node).len() == 2)
+    })?)
 }
 
 fn nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes(sandbox: Sandbox) -> Outcome {
