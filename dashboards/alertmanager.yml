@@ -6,7 +6,8 @@ route:
   # One notification lists all nodes, VIPs or backends of a cluster that have the same alert.
   group_by: [cluster, alertname, kind]
   group_wait: 30s
-  group_interval: 5m
+  # The outage of a second service or VIP joins the group of the first one, and waits for this time.
+  group_interval: 30s
 
 receivers:
   - name: chinthe

@@ -178,7 +178,12 @@ impl Alertmanager {
             &format!("group_wait: {GROUP_WAIT}s"),
             "group_wait: 500ms",
         );
-        let text = with(&text, "group_interval: 5m", "group_interval: 500ms");
+        // With a longer interval, a second outage would be notified later than the first one.
+        let text = with(
+            &text,
+            &format!("group_interval: {GROUP_WAIT}s"),
+            "group_interval: 500ms",
+        );
         fs::create_dir(directory)?;
         fs::write(directory.join("alertmanager.yml"), text)?;
         let (sender, webhook) = mpsc::channel();
