@@ -30,7 +30,7 @@ pub struct Check {
 
 impl Check {
     /// The port to which the check connects, if that is on the node itself.
-    pub(crate) fn local_port(&self) -> Option<u16> {
+    pub fn local_port(&self) -> Option<u16> {
         let CheckKind::Server(server) = &self.kind else {
             return None;
         };

@@ -142,6 +142,11 @@ impl Paths {
         !self.failing_ports.is_subset(&self.abilities.served_ports)
     }
 
+    /// Whether the local program at this TCP port has bound a VIP, and not all addresses.
+    pub fn listens_only_at_vip(&self, port: u16) -> bool {
+        self.host.listeners.get(&port) == Some(&ListenerState::OnlyAtVip)
+    }
+
     /// Records the facts about this machine. Returns whether this node's advertisement changes.
     pub(crate) fn record_host(&mut self, host: Host, now: Time) -> bool {
         let before = std::mem::replace(&mut self.host, host);

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use chinthe_config::{self as config, Config};
 use chinthe_core::paths::addresses_at;
 use chinthe_report::status::{
-    CheckedPath, Outage, PathError, PathFault, Problem, Verdict, Vip, local_port_name,
+    Checked, CheckedPath, Outage, PathError, PathFault, Problem, Verdict, Vip, local_port_name,
 };
 
 /// The outage of a service, if it has one. `problems` has each problem with the node that sees it.
@@ -66,8 +66,16 @@ pub(super) fn of_programs(
     let failing = config.checks.iter().filter(|check| {
         let fails_on = |node: &String| {
             problems.iter().any(|(seen_by, problem)| {
-seen_by == node && matches!(problem, Problem::CheckFails { check: name, .. } if *name == check.name)
-})
+                let Problem::CheckFails {
+                    check: name,
+                    checked,
+                    ..
+                } = problem
+                else {
+                    return false;
+                };
+                seen_by == node && *name == check.name && *checked != Checked::ProgramAtVip
+            })
         };
         configured.program_checks.contains(&check.id)
             && (configured.has_port_of(check) || !has_open_ports)

@@ -339,8 +339,13 @@ impl Search<'_> {
             }
             return;
         }
+        let is_refused = matches!(&failure, Some(CommandFailure::Server(failure)) if **failure == chinthe_core::CheckFailure::Refused);
+        let is_only_at_vip = check
+            .local_port()
+            .is_some_and(|port| core.paths().listens_only_at_vip(port));
         let checked = match &check.kind {
             CheckKind::Command(_) => Checked::Command,
+            CheckKind::Server(_) if is_refused && is_only_at_vip => Checked::ProgramAtVip,
             CheckKind::Server(_) => Checked::Server,
             CheckKind::Process(name) => Checked::Process(name.clone()),
             CheckKind::Interface(name) => Checked::Interface(name.clone()),

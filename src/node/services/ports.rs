@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use chinthe_config::{Config, Transport};
+use chinthe_config::{Check, Config, Transport};
 use chinthe_core::paths::addresses_at;
 use chinthe_core::{ListenerState, ServiceId, Time};
 use chinthe_privileged::probes::TcpListenerState;
@@ -64,6 +64,19 @@ impl Ports {
                 vip.ips().find(IpAddr::is_ipv4),
                 vip.ips().find(IpAddr::is_ipv6),
             ];
+            let checks = config
+                .checks
+                .iter()
+                .filter(|check| vip.program_checks.contains(&check.id));
+            for port in checks.filter_map(Check::local_port) {
+                let only_at_vip = ListenerState::OnlyAtVip;
+                if vip
+                    .ips()
+                    .any(|ip| local_state(&sample.listeners, ip, port) == Some(only_at_vip))
+                {
+                    states.entry(port).or_insert(only_at_vip);
+                }
+            }
             for &port in &vip.local_ports {
                 let state = checked
                     .iter()

@@ -533,6 +533,9 @@ impl Problem {
                     Checked::Server => {
                         "look at the server that it checks, and try it from that node; without `address` that is 127.0.0.1, so a program must not listen only at the VIP".to_owned()
                     }
+                    Checked::ProgramAtVip => {
+                        "the program listens only at the VIP, and the check connects to the loopback address; let it listen on all addresses".to_owned()
+                    }
                     Checked::Process(process) => format!("start `{process}` on that node"),
                     Checked::Interface(interface) => {
                         describe_interface(interface, InterfaceFault::Down).1

@@ -200,6 +200,8 @@ pub enum Checked {
     Command,
     /// The answer of a server.
     Server,
+    /// A local program that refuses the check, because it listens only at a VIP.
+    ProgramAtVip,
     /// The process with this name.
     Process(String),
     /// The interface with this name.

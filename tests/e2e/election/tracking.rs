@@ -11,12 +11,13 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
 use crate::support::reload::tell;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_that_hangs_loses_its_weight),
     test_fn!(an_interface_without_a_link_lowers_the_priority_or_excludes_the_node).long(),
     test_fn!(the_number_in_a_file_multiplies_the_weight).long(),
+    test_fn!(a_program_that_binds_only_the_vip_fails_its_check_without_an_outage).long(),
     test_fn!(a_move_counts_only_while_the_program_runs_on_its_destination).long(),
 ];
 
@@ -59,6 +60,34 @@ fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
     expect(&scene, "ha1", [103, 102])?;
     fs::write(scene.lab.machine("ha1")?.run_directory().join("hang"), "")?;
     Ok(expect(&scene, "ha2", [101, 102])?)
+}
+
+fn a_program_that_binds_only_the_vip_fails_its_check_without_an_outage(
+    sandbox: Sandbox,
+) -> Outcome {
+    let text = config(
+        "type = 'tcp'\nport = 8080\ninterval = '200ms'\ntimeout = '2s'",
+        60,
+    );
+    let (without_service, _) = text.split_once("[[service]]").ok_or("no service")?;
+    let config = ConfigSource::Text(without_service.into());
+    let lab = scene::default_cluster(sandbox).config(config).start()?;
+    let ha1 = lab.node("ha1")?;
+    let await_outage = |expected: bool| {
+        lab.wait_for(&format!("outage: {expected}"), WAIT_TIMEOUT, || {
+            let outages = scene::sum(ha1, "chinthe_outage", &[]);
+            scene::has_vip(ha1.machine()) && outages.is_ok_and(|count| (count > 0.0) == expected)
+        })
+    };
+    await_outage(true)?;
+    let program = ha1
+        .machine()
+        .namespace()
+        .within(|| TcpListener::bind((VIP, 8080)))?;
+    await_outage(false)?;
+    await_problem(&lab, "ha1", "check_fails", &["on `ha1`"])?;
+    drop(program);
+    Ok(await_outage(true)?)
 }
 
 fn a_move_counts_only_while_the_program_runs_on_its_destination(sandbox: Sandbox) -> Outcome {
