@@ -1,14 +1,16 @@
-//! The servers behind one proxy. Each answers a byte with its host's number and the IP version.
+//! The servers behind one proxy. Each answers a byte with its host's number, the IP version, and
+//! what the PROXY header had.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use socket2::{SockFilter, SockRef};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
+use super::ledger::{Ledger, REPLY_BYTES};
 use super::plan::{AFFECTED, Host, Plan};
 
 /// The state of the ports that the event affects.
@@ -19,6 +21,16 @@ pub(super) enum State {
     Closed,
     /// The ports drop each SYN, and their connections get no reply.
     Silent,
+}
+
+/// The request after which a server passes its end of the connection to [`Shared::hand_over`].
+pub(super) const HAND_OVER: u8 = b'T';
+
+/// What all servers of one proxy share.
+#[derive(Clone)]
+pub(super) struct Shared {
+    pub(super) ledger: Ledger,
+    pub(super) hand_over: mpsc::UnboundedSender<TcpStream>,
 }
 
 /// The socket filter `ret #0`, which drops each packet.
@@ -51,7 +63,11 @@ pub(super) fn hosts(plan: &Plan) -> BTreeSet<Host> {
 }
 
 /// Starts all servers as tasks. Those that the event affects follow `affected`.
-pub(super) async fn start(plan: Plan, affected: watch::Receiver<State>) -> io::Result<()> {
+pub(super) async fn start(
+    plan: Plan,
+    affected: watch::Receiver<State>,
+    shared: Shared,
+) -> io::Result<()> {
     let mut ports = BTreeSet::new();
     for server in plan.servers.iter().chain(&plan.servers_after()) {
         if !server.lacks_role {
@@ -70,7 +86,7 @@ pub(super) async fn start(plan: Plan, affected: watch::Receiver<State>) -> io::R
         for ip in addresses(host) {
             let address = SocketAddr::new(ip, port);
             let listener = TcpListener::bind(address).await?;
-            let port = serve_port(listener, host, state.clone());
+            let port = serve_port(listener, host, state.clone(), shared.clone());
             tokio::spawn(async move {
                 if let Err(error) = port.await {
                     // Both proxies would fail alike, and the test would pass.
@@ -87,16 +103,17 @@ async fn serve_port(
     mut listener: TcpListener,
     host: Host,
     mut state: watch::Receiver<State>,
+    shared: Shared,
 ) -> io::Result<()> {
     let address = listener.local_addr()?;
-    let reply = [host, if address.is_ipv4() { 4 } else { 6 }];
+    let reply = [host, if address.is_ipv4() { 4 } else { 6 }, 0, 0];
     loop {
         let current = *state.borrow_and_update();
         match current {
             State::Serving => tokio::select! {
                 () = wait_for(&mut state, |state| state != State::Serving) => {}
                 accepted = listener.accept() => {
-                    tokio::spawn(serve_connection(accepted?.0, reply, state.clone()));
+                    tokio::spawn(serve_connection(accepted?.0, reply, state.clone(), shared.clone()));
                 }
             },
             State::Closed => {
@@ -115,8 +132,9 @@ async fn serve_port(
 
 async fn serve_connection(
     mut stream: TcpStream,
-    reply: [u8; 2],
+    mut reply: [u8; REPLY_BYTES],
     mut state: watch::Receiver<State>,
+    shared: Shared,
 ) -> io::Result<()> {
     loop {
         let request = tokio::select! {
@@ -125,9 +143,42 @@ async fn serve_connection(
         };
         // A silent server doesn't answer the end of the stream either.
         wait_for(&mut state, |state| state != State::Silent).await;
-        request?;
-        stream.write_all(&reply).await?;
+        match request? {
+            b'P' => [reply[2], reply[3]] = [1, read_text_header(&mut stream).await?],
+            b'\r' => [reply[2], reply[3]] = [2, read_binary_header(&mut stream).await?],
+            HAND_OVER => {
+                shared.ledger.totals().upload.received += 1;
+                return shared.hand_over.send(stream).map_err(io::Error::other);
+            }
+            _ => {
+                shared.ledger.totals().upload.received += 1;
+                shared.ledger.totals().download.sent += REPLY_BYTES;
+                stream.write_all(&reply).await?;
+            }
+        }
     }
+}
+
+/// Reads a PROXY header of version 1 from its second byte on. Returns the last byte of its IPv4 source, or 0.
+async fn read_text_header(stream: &mut TcpStream) -> io::Result<u8> {
+    let mut line = String::new();
+    while !line.ends_with("\r\n") {
+        line.push(stream.read_u8().await?.into());
+    }
+    let source = line
+        .split(' ')
+        .nth(2)
+        .and_then(|word| word.parse::<Ipv4Addr>().ok());
+    Ok(source.map_or(0, |source| source.octets()[3]))
+}
+
+/// Like [`read_text_header`], for version 2.
+async fn read_binary_header(stream: &mut TcpStream) -> io::Result<u8> {
+    // The rest of the signature, the command and the family.
+    stream.read_exact(&mut [0; 13]).await?;
+    let mut addresses = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut addresses).await?;
+    Ok(addresses.get(3).copied().unwrap_or(0))
 }
 
 /// Waits for a state, and forever if the state can't change any more.

@@ -21,11 +21,29 @@ const INTENDED: &[Exception] = &[
         applies: |plan, phase| plan.event == Event::Restarts && phase != Phase::FirstSurvey,
     },
     Exception {
-        name: "a connect fails with `balance first`, or is slow with `source`",
+        name: "a connect fails with `balance first`",
         properties: &[Property::Delay],
+        applies: |plan, phase| plan.balance == Balance::First && is_redispatched(plan, phase),
+    },
+    Exception {
+        name: "a connect fails with `balance first`",
+        properties: &[Property::Served],
         applies: |plan, phase| {
-            let waits = plan.balance == Balance::First || plan.balance.is_sticky();
-            waits && plan.redispatches && plan.event.disturbs_connects() && is_near_event(phase)
+            plan.balance == Balance::First && !plan.gets_verdict() && is_redispatched(plan, phase)
+        },
+    },
+    Exception {
+        name: "a sticky client's server is silent",
+        properties: &[Property::Delay, Property::Served],
+        applies: |plan, phase| {
+            plan.balance.is_sticky() && plan.retries == Some(1) && is_redispatched(plan, phase)
+        },
+    },
+    Exception {
+        name: "an upgrade while a `maxconn` is reached",
+        properties: &[Property::Limit, Property::Order, Property::Shares],
+        applies: |plan, phase| {
+            plan.upgrades && plan.has_low_limit() && (Phase::Pool..=Phase::Settled).contains(&phase)
         },
     },
     Exception {
@@ -33,7 +51,7 @@ const INTENDED: &[Exception] = &[
         properties: &[Property::Served, Property::Delay],
         applies: |plan, phase| {
             matches!(plan.event, Event::Reload(_))
-                && plan.limits.is_any_low()
+                && plan.has_low_limit()
                 && plan.traffic.has_bursts
                 && (Phase::BeforeEvent..=Phase::Settled).contains(&phase)
         },
@@ -52,37 +70,63 @@ const INTENDED: &[Exception] = &[
                 })
         },
     },
-    Exception {
-        name: "a server's name has several addresses of one family",
-        properties: &[Property::Limit, Property::Shares, Property::Order],
-        applies: |plan, _| {
-            // Each name has two IPv4 addresses, and one of IPv6.
-            let has_several = matches!(
-                plan.naming,
-                Naming::Name | Naming::Prefix(Family::Ipv4) | Naming::Preference(Family::Ipv4)
-            );
-            has_several && is_low(plan.limits.server)
-        },
-    },
 ];
+
+/// Rows that are intended only if the report of `import` names `maxconn`.
+const REPORTED: &[Exception] = &[Exception {
+    name: "a server's name has several addresses of one family",
+    properties: &[Property::Limit, Property::Shares, Property::Order],
+    applies: |plan, _| {
+        // Each name has two IPv4 addresses, and one of IPv6.
+        let has_several = matches!(
+            plan.naming,
+            Naming::Name | Naming::Prefix(Family::Ipv4) | Naming::Preference(Family::Ipv4)
+        );
+        has_several && plan.has_low_server_limit()
+    },
+}];
 
 /// Faults of chinthe that are not repaired yet. With `CHINTHE_STRICT=1` they fail the test.
 const KNOWN_FAILURES: &[Exception] = &[];
 
-/// Whether clients of this phase may wait at the moment of the event, or before its verdict.
-fn is_near_event(phase: Phase) -> bool {
-    matches!(phase, Phase::BeforeEvent | Phase::AfterEvent)
+/// Whether haproxy gives clients of this phase another server, because their connects fail before
+/// the verdict.
+fn is_redispatched(plan: &Plan, phase: Phase) -> bool {
+    let last = if plan.gets_verdict() {
+        Phase::AfterEvent
+    } else {
+        Phase::Settled
+    };
+    plan.redispatches
+        && plan.event.disturbs_connects()
+        && (Phase::BeforeEvent..=last).contains(&phase)
 }
 
 /// The name of the exception that covers a difference.
-pub(super) fn find(plan: &Plan, difference: &Difference) -> Option<&'static str> {
+pub(super) fn find(
+    sections: &[Plan],
+    import_report: &str,
+    difference: &Difference,
+) -> Option<&'static str> {
+    let reported = if import_report.contains("`maxconn`") {
+        REPORTED
+    } else {
+        &[]
+    };
+    // At the limit of the process, the clients of one section wait for those of the other one.
+    let is_involved =
+        |plan: &&Plan| plan.own_ports.contains(&difference.port) || is_low(plan.limits.process);
     let known = KNOWN_FAILURES.iter().filter(|_| !seeds::is_strict());
     let covers = |exception: &&Exception| {
         exception.properties.contains(&difference.property)
-            && (exception.applies)(plan, difference.phase)
+            && sections
+                .iter()
+                .filter(is_involved)
+                .any(|plan| (exception.applies)(plan, difference.phase))
     };
     INTENDED
         .iter()
+        .chain(reported)
         .chain(known)
         .find(covers)
         .map(|exception| exception.name)
@@ -93,7 +137,7 @@ pub(super) fn assert_that_the_guide_has_them() {
     let (_, table) = guide
         .split_once("## Differences from HAProxy")
         .expect("the guide has this heading");
-    for Exception { name, .. } in INTENDED {
+    for Exception { name, .. } in INTENDED.iter().chain(REPORTED) {
         assert!(
             table.contains(&format!("\n| {name} |")),
             "the guide has no row for `{name}`"

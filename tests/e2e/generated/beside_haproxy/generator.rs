@@ -4,11 +4,22 @@
 
 use std::time::Duration;
 
+use super::backends;
 use super::plan::{
-    Balance, Change, Check, Event, Family, HIGH_LIMIT, Layout, Limits, Naming, Plan, Server,
-    Timeouts, Traffic,
+    AFFECTED, Balance, Change, Check, Event, Family, HIGH_LIMIT, Layout, Limits, Naming, Plan,
+    SLOW_CHECK, Server, Timeouts, Traffic, Transfer,
 };
 use crate::support::random_numbers::Random;
+
+/// The methods without a hash function. The usual ones are listed twice.
+const UNHASHED: &[Balance] = &[
+    Balance::RoundRobin,
+    Balance::RoundRobin,
+    Balance::StaticRoundRobin,
+    Balance::LeastConnections,
+    Balance::LeastConnections,
+    Balance::First,
+];
 
 /// What a file is for. Each purpose makes the options likely that are used together, because
 /// independent choices would rarely give five of them at once.
@@ -21,24 +32,80 @@ enum Purpose {
     Failover,
     /// Health checks ask for roles, and a role changes.
     Roles,
+    /// Clients wait at a full primary, which loses its role.
+    Switchover,
+    /// Sticky clients lose their server, which is checked rarely.
+    LostSessions,
+    /// One of several servers is much smaller than the others.
+    Unequal,
 }
 
-pub(super) fn generate(seed: u64) -> Plan {
-    use Purpose::{Any, Failover, Roles, Sessions};
+/// The plan of each section.
+pub(super) fn generate(seed: u64) -> Vec<Plan> {
+    use Purpose::{Any, Failover, LostSessions, Roles, Sessions, Switchover, Unequal};
     let random = &mut Random::new(seed);
-    let purpose = random.pick(&[Any, Any, Any, Any, Sessions, Sessions, Failover, Roles]);
+    let purpose = random.pick(&[
+        Any,
+        Any,
+        Any,
+        Any,
+        Sessions,
+        Sessions,
+        Failover,
+        Roles,
+        Switchover,
+        LostSessions,
+        Unequal,
+    ]);
     let event = choose_event(random, purpose);
     let balance = choose_balance(random, purpose);
-    let limits = choose_limits(random, purpose);
-    let layout = choose_layout(random, limits);
-    let always_retries = purpose == Failover;
-    let mut plan = Plan {
+    let layout = choose_layout(random, purpose);
+    // A reload has another file, which the upgrade would apply too early.
+    let may_upgrade = !matches!(event, Event::Reload(_));
+    let common = Plan {
         event,
+        upgrades: may_upgrade && random.per_mille(if purpose == Switchover { 700 } else { 200 }),
+        own_ports: &[],
+        accepts_proxy: false,
+        transfers: Vec::new(),
         balance,
         layout,
         naming: choose_naming(random),
         threads: random.pick(&[1, 2, 3, 4, 8, 16]),
-        limits,
+        limits: Limits {
+            process: choose_limit(random, purpose, 180, &[8, 20, 40]),
+            section: None,
+        },
+        timeouts: Timeouts::default(),
+        retries: None,
+        redispatches: true,
+        check: None,
+        traffic: Traffic::default(),
+        servers: choose_servers(random, purpose, balance, event),
+    };
+    let ports_per_section = if layout == Layout::TwoSections { 1 } else { 2 };
+    let ports = common.ports().chunks(ports_per_section);
+    let mut sections: Vec<Plan> = ports
+        .map(|ports| choose_section(random, purpose, &common, ports))
+        .collect();
+    let traffic = choose_traffic(random, purpose, &sections);
+    for section in &mut sections {
+        section.traffic = traffic;
+    }
+    sections
+}
+
+/// Adds the options of one section and of its servers to those that all sections have in `common`.
+fn choose_section(
+    random: &mut Random,
+    purpose: Purpose,
+    common: &Plan,
+    own_ports: &'static [u16],
+) -> Plan {
+    let mut plan = Plan {
+        own_ports,
+        accepts_proxy: random.per_mille(250),
+        transfers: (0..4).map(|_| choose_transfer(random)).collect(),
         timeouts: Timeouts {
             connect: Duration::from_millis(random.pick(&[500, 500, 1500, 5000])),
             queue: random
@@ -46,28 +113,95 @@ pub(super) fn generate(seed: u64) -> Plan {
                 .map(Duration::from_millis),
             idle: Duration::from_millis(if random.per_mille(150) { 1500 } else { 60_000 }),
         },
-        retries: random
-            .pick(&[None, None, Some(0), Some(1), Some(5)])
-            .filter(|_| !always_retries),
-        redispatches: always_retries || random.per_mille(700),
-        check: choose_check(random, event, layout),
-        traffic: Traffic {
-            has_bursts: random.per_mille(if limits.is_any_low() { 750 } else { 300 }),
-            sources: random.pick(&[1, 12, 12]),
-            pool: 0,
-            is_pool_idle: random.coin(),
-        },
-        servers: choose_servers(random, purpose, balance, event),
+        check: choose_check(random, common.event, common.layout),
+        ..common.clone()
     };
-    if let Some(check) = plan.check.as_mut().filter(|_| purpose == Failover) {
-        // As with the default values, the verdict takes longer than the short timeouts.
-        check.interval = Duration::from_millis(300);
-        check.fall = 3;
+    // The weights suit a method that hashes, and sticky clients are compared across the sections.
+    if UNHASHED.contains(&plan.balance) {
+        plan.balance = random.pick(UNHASHED);
     }
-    if purpose == Roles || random.per_mille(700) {
-        plan.traffic.pool = largest_pool(&plan);
+    if !matches!(
+        purpose,
+        Purpose::Failover | Purpose::Switchover | Purpose::LostSessions
+    ) {
+        plan.retries = random.pick(&[None, None, Some(0), Some(1), Some(5)]);
+        plan.redispatches = random.per_mille(700);
+    }
+    choose_server_options(random, purpose, &mut plan);
+    // With kept ports, `import` reports the limits of sections and servers as changed.
+    if plan.layout != Layout::TwoKeptPorts {
+        plan.limits.section = choose_limit(random, purpose, 150, &[4, 10, 30]);
+    }
+    match (purpose, &mut plan.check) {
+        (Purpose::Failover, Some(check)) => {
+            // As with the default values, the verdict takes longer than the short timeouts.
+            plan.servers[0].interval = Duration::from_millis(300);
+            check.fall = 3;
+        }
+        (Purpose::Switchover, Some(check)) => {
+            plan.servers[0].limit = Some(random.pick(&[2, 4]));
+            plan.timeouts.queue = Some(Duration::from_secs(10));
+            plan.timeouts.idle = Duration::from_secs(60);
+            check.closes_when_down = true;
+        }
+        (Purpose::LostSessions, _) => {
+            plan.servers[0].interval = SLOW_CHECK;
+            plan.timeouts.connect = Duration::from_millis(random.pick(&[300, 500, 800]));
+        }
+        (Purpose::Unequal, _) => {
+            let small = random.below(plan.servers.len());
+            plan.servers[small].limit = Some(random.pick(&[2, 4]));
+        }
+        _ => {}
     }
     plan
+}
+
+fn choose_server_options(random: &mut Random, purpose: Purpose, plan: &mut Plan) {
+    let low_per_mille = random.pick(&[0, 0, 0, 400, 400, 1000]);
+    let needs_verdict = plan.event.is_only_for_check()
+        || plan.event.brings_server_back()
+        || purpose == Purpose::Failover;
+    for host in backends::hosts(plan) {
+        let limit = choose_limit(random, purpose, low_per_mille, &[2, 4, 10]);
+        let is_slow = random.per_mille(300) && !(needs_verdict && host == AFFECTED);
+        let fast = Duration::from_millis(random.pick(&[200, 300]));
+        let header = random.pick(&[None, None, Some(1), Some(2)]);
+        // A client can't tell two lines of one host apart, so they get the same options.
+        for server in plan.servers.iter_mut().filter(|server| server.host == host) {
+            server.limit = limit.filter(|_| plan.layout != Layout::TwoKeptPorts);
+            server.interval = if is_slow { SLOW_CHECK } else { fast };
+            server.header = header;
+        }
+    }
+}
+
+fn choose_transfer(random: &mut Random) -> Transfer {
+    Transfer {
+        is_upload: random.coin(),
+        // Less than the receiver's buffer, less than the proxy's, and more than both.
+        bytes: random.pick(&[100, 250_000, 250_000, 8_000_000]),
+        is_aborted: random.coin(),
+        is_read_slowly: random.per_mille(700),
+    }
+}
+
+fn choose_traffic(random: &mut Random, purpose: Purpose, sections: &[Plan]) -> Traffic {
+    let has_low_limit = sections.iter().any(Plan::has_low_limit);
+    let pool = if purpose == Purpose::Switchover {
+        // More than the primary of each section takes.
+        16
+    } else if purpose == Purpose::Roles || random.per_mille(700) {
+        sections.iter().map(largest_pool).min().unwrap_or(0)
+    } else {
+        0
+    };
+    Traffic {
+        has_bursts: random.per_mille(if has_low_limit { 750 } else { 300 }),
+        sources: random.pick(&[1, 12, 12]),
+        pool,
+        is_pool_idle: random.coin(),
+    }
 }
 
 fn choose_event(random: &mut Random, purpose: Purpose) -> Event {
@@ -80,10 +214,12 @@ fn choose_event(random: &mut Random, purpose: Purpose) -> Event {
     match purpose {
         Purpose::Failover => random.pick(&[Event::Refuses, Event::Dies, Event::Dies]),
         Purpose::Roles => random.pick(&[Event::FailsCheck, Event::PassesCheck]),
+        Purpose::LostSessions => Event::Dies,
+        Purpose::Switchover => Event::FailsCheck,
         Purpose::Sessions if random.per_mille(200) => {
             random.pick(&[Event::Pauses, Event::LosesPacket])
         }
-        Purpose::Sessions | Purpose::Any => random.pick(&[
+        Purpose::Sessions | Purpose::Any | Purpose::Unequal => random.pick(&[
             Event::Nothing,
             Event::Refuses,
             Event::Restarts,
@@ -99,44 +235,37 @@ fn choose_event(random: &mut Random, purpose: Purpose) -> Event {
 }
 
 fn choose_balance(random: &mut Random, purpose: Purpose) -> Balance {
-    if purpose == Purpose::Sessions || random.per_mille(80) {
+    if matches!(purpose, Purpose::Sessions | Purpose::LostSessions) || random.per_mille(80) {
         return random.pick(&[Balance::Source, Balance::ConsistentSource]);
     }
-    random.pick(&[
-        Balance::RoundRobin,
-        Balance::RoundRobin,
-        Balance::StaticRoundRobin,
-        Balance::LeastConnections,
-        Balance::LeastConnections,
-        Balance::First,
-        Balance::Random,
-    ])
-}
-
-fn choose_limits(random: &mut Random, purpose: Purpose) -> Limits {
-    let is_database = matches!(purpose, Purpose::Failover | Purpose::Roles);
-    let mut choose = |per_mille: u32, low: &[usize]| {
-        if random.per_mille(if is_database {
-            per_mille / 2
-        } else {
-            per_mille
-        }) {
-            return Some(random.pick(low));
-        }
-        random
-            .per_mille(if is_database { 800 } else { 400 })
-            .then_some(HIGH_LIMIT)
-    };
-    Limits {
-        process: choose(180, &[8, 20, 40]),
-        section: choose(150, &[4, 10, 30]),
-        server: choose(330, &[2, 4, 10]),
+    if random.per_mille(140) {
+        Balance::Random
+    } else {
+        random.pick(UNHASHED)
     }
 }
 
-fn choose_layout(random: &mut Random, limits: Limits) -> Layout {
-    // With kept ports, `import` reports these limits as changed.
-    if limits.section.or(limits.server).is_none() && random.per_mille(300) {
+/// A limit that is one of the `low` ones with about this chance, and otherwise high or missing.
+fn choose_limit(
+    random: &mut Random,
+    purpose: Purpose,
+    per_mille: u32,
+    low: &[usize],
+) -> Option<usize> {
+    let (low_per_mille, high_per_mille) = match purpose {
+        Purpose::Any | Purpose::Sessions => (per_mille, 400),
+        Purpose::Failover | Purpose::Roles => (per_mille / 2, 800),
+        Purpose::Switchover | Purpose::LostSessions | Purpose::Unequal => (0, 800),
+    };
+    if random.per_mille(low_per_mille) {
+        return Some(random.pick(low));
+    }
+    random.per_mille(high_per_mille).then_some(HIGH_LIMIT)
+}
+
+fn choose_layout(random: &mut Random, purpose: Purpose) -> Layout {
+    let needs_limits = matches!(purpose, Purpose::Switchover | Purpose::Unequal);
+    if !needs_limits && random.per_mille(60) {
         return Layout::TwoKeptPorts;
     }
     random.pick(&[
@@ -164,7 +293,6 @@ fn choose_check(random: &mut Random, event: Event, layout: Layout) -> Option<Che
     let needs_own_port =
         event.is_only_for_check() || event == Event::LosesPacket || layout == Layout::TwoKeptPorts;
     let check = Check {
-        interval: Duration::from_millis(random.pick(&[200, 300])),
         fall: random.pick(&[2, 3]),
         rise: random.pick(&[1, 2]),
         has_own_port: needs_own_port || random.per_mille(300),
@@ -186,8 +314,9 @@ fn choose_servers(
 ) -> Vec<Server> {
     let (regular, mut backups) = random.pick(match purpose {
         Purpose::Any => &[(1, 0), (1, 1), (1, 2), (2, 0), (2, 1), (3, 0), (4, 0)],
-        Purpose::Sessions => &[(2, 0), (2, 1), (3, 0), (4, 0)],
-        Purpose::Failover => &[(1, 1), (1, 2)],
+        Purpose::Unequal => &[(3, 0), (4, 0)],
+        Purpose::Sessions | Purpose::LostSessions => &[(2, 0), (2, 1), (3, 0), (4, 0)],
+        Purpose::Failover | Purpose::Switchover => &[(1, 1), (1, 2)],
         Purpose::Roles => &[(1, 0), (1, 1), (1, 1), (1, 1), (2, 0), (3, 1)],
     });
     if event == Event::Reload(Change::RemovesServer) && regular == 1 {
@@ -211,9 +340,17 @@ fn choose_servers(
             weight: unit * factor,
             is_backup,
             lacks_role: false,
+            limit: None,
+            interval: SLOW_CHECK,
+            header: None,
         });
     }
-    if random.per_mille(if purpose == Purpose::Roles { 800 } else { 100 }) {
+    let repeats_host = match purpose {
+        Purpose::Roles => 800,
+        Purpose::Switchover | Purpose::LostSessions | Purpose::Unequal => 0,
+        _ => 100,
+    };
+    if random.per_mille(repeats_host) {
         let original = random.pick(&servers);
         let lacks_role = purpose == Purpose::Roles && (original.is_backup || random.per_mille(300));
         servers.push(Server {
@@ -229,7 +366,8 @@ fn choose_servers(
 
 /// The size of a pool that leaves a few places below each limit.
 fn largest_pool(plan: &Plan) -> usize {
-    let at_servers = plan.limits.server.map(|limit| {
+    let lowest = plan.servers.iter().filter_map(|server| server.limit).min();
+    let at_servers = lowest.map(|limit| {
         if plan.balance.is_sticky() || plan.event.changes_servers() {
             // Each proxy may put the pool on other servers. Those that a client can get must
             // have about the same room on both sides.

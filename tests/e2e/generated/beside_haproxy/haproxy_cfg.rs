@@ -8,38 +8,45 @@ use super::plan::{Balance, Family, Layout, Naming, Plan, Server};
 /// The address of haproxy's runtime API.
 pub(super) const ADMIN: &str = "127.0.0.1:7999";
 
-/// The configuration with these `server` lines in each section.
-pub(super) fn text(plan: &Plan, servers: &[Server]) -> String {
+/// The configuration with the `server` lines that `servers` returns for each section.
+pub(super) fn text(sections: &[Plan], servers: fn(&Plan) -> Vec<Server>) -> String {
+    let plan = &sections[0];
     let maxconn = |limit| format!("  maxconn {limit}");
     let timeout = |name, time: Duration| format!("  timeout {name} {}ms", time.as_millis());
     let mut lines = vec![
         "global".to_owned(),
         format!("  stats socket {ADMIN} level admin"),
         format!("  nbthread {}", plan.threads),
+        // Otherwise the first run of a slow check comes at any time within its interval.
+        "  max-spread-checks 200ms".to_owned(),
     ];
     lines.extend(plan.limits.process.map(maxconn));
     if matches!(plan.naming, Naming::Preference(_)) {
         lines.push("resolvers dns\n  parse-resolv-conf".into());
     }
-    // haproxy's default backlog is `maxconn`. It would lose the SYNs of a burst, and be easy to beat.
-    lines.push("defaults\n  mode tcp\n  backlog 1024".into());
-    lines.push(timeout("connect", plan.timeouts.connect));
-    lines.push(timeout("client", plan.timeouts.idle));
-    lines.push(timeout("server", plan.timeouts.idle));
-    lines.extend(plan.timeouts.queue.map(|time| timeout("queue", time)));
-    lines.extend(plan.retries.map(|count| format!("  retries {count}")));
-    lines.extend(plan.redispatches.then(|| "  option redispatch".into()));
-    for ports in plan.sections() {
+    for plan in sections {
+        // haproxy's default backlog is `maxconn`. It would lose the SYNs of a burst, and be easy to beat.
+        lines.push("defaults\n  mode tcp\n  backlog 1024".into());
+        lines.push(timeout("connect", plan.timeouts.connect));
+        lines.push(timeout("client", plan.timeouts.idle));
+        lines.push(timeout("server", plan.timeouts.idle));
+        lines.extend(plan.timeouts.queue.map(|time| timeout("queue", time)));
+        lines.extend(plan.retries.map(|count| format!("  retries {count}")));
+        lines.extend(plan.redispatches.then(|| "  option redispatch".into()));
+        let ports = plan.own_ports;
         let name = section_name(ports);
         let is_split = plan.layout == Layout::FrontendAndBackend;
         let kind = if is_split { "frontend" } else { "listen" };
         lines.push(format!("{kind} {name}"));
         lines.extend(ports.iter().map(|port| format!("  bind 127.0.0.1:{port}")));
         lines.extend(plan.limits.section.map(maxconn));
+        if plan.accepts_proxy {
+            lines.push("  tcp-request connection expect-proxy layer4 if { src 127.0.0.1 }".into());
+        }
         lines.extend(is_split.then(|| format!("  default_backend {name}\nbackend {name}")));
         lines.push(format!("  balance {}", algorithm(plan.balance)));
         lines.extend(
-            servers
+            servers(plan)
                 .iter()
                 .map(|server| server_line(plan, *server, ports[0])),
         );
@@ -89,13 +96,18 @@ fn server_line(plan: &Plan, server: Server, port: u16) -> String {
         server.id, server.weight
     )];
     words.extend(server.is_backup.then(|| "backup".into()));
-    words.extend(plan.limits.server.map(|limit| format!("maxconn {limit}")));
+    words.extend(server.limit.map(|limit| format!("maxconn {limit}")));
+    match server.header {
+        Some(1) => words.push("send-proxy".into()),
+        Some(_) => words.push("send-proxy-v2".into()),
+        None => {}
+    }
     if let Naming::Preference(family) = plan.naming {
         words.push("resolvers dns resolve-opts allow-dup-ip".into());
         words.push(format!("resolve-prefer {}", keyword(family)));
     }
     if let Some(check) = plan.check {
-        words.push(format!("check inter {}ms", check.interval.as_millis()));
+        words.push(format!("check inter {}ms", server.interval.as_millis()));
         words.push(format!("fall {} rise {}", check.fall, check.rise));
         words.extend(
             check

@@ -3,7 +3,8 @@
 //!
 //! ```text
 //!   seed ── plan ──┬── haproxy_cfg ── proxies ──┬── run ── record ── properties ── exceptions
-//!                  └── clients, backends ───────┘
+//!                  └── clients, backends, ──────┘
+//!                      transfers, ledger
 //! ```
 //!
 //! Each proxy has a machine of its own. Clients and backends use its loopback interface, so all
@@ -14,11 +15,13 @@ mod clients;
 mod exceptions;
 mod generator;
 mod haproxy_cfg;
+mod ledger;
 mod plan;
 mod properties;
 mod proxies;
 mod record;
 mod run;
+mod transfers;
 
 use std::fs;
 
@@ -32,9 +35,10 @@ use proxies::Proxies;
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
-    // 4: a name, `random` and a queue. 23: a primary fails. 25: one of several servers fails.
-    // 86, 107: sticky clients. 67: a reload near a limit. 92: one server twice.
-    fixed_seeds: &[4, 23, 25, 67, 86, 92, 107],
+    // 11: sticky clients lose a rarely checked server. 37: a primary fails. 43: one server twice.
+    // 49: clients wait through an upgrade and a switchover. 107: a name, and a reload near a limit.
+    // 164: one of four servers is full. 393: sticky clients of two sections, and a lost packet.
+    fixed_seeds: &[11, 37, 43, 49, 107, 164, 393],
     body: no_client_is_worse_off_than_with_haproxy,
 };
 
@@ -59,20 +63,23 @@ fn no_client_is_worse_off_than_with_haproxy(sandbox: Sandbox, seed: u64) -> Outc
         return Ok(());
     }
     exceptions::assert_that_the_guide_has_them();
-    let plan = generator::generate(seed);
+    let sections = generator::generate(seed);
     println!(
-        "seed {seed}: {plan:?}\n\n{}",
-        haproxy_cfg::text(&plan, &plan.servers)
+        "seed {seed}: {sections:?}\n\n{}",
+        haproxy_cfg::text(&sections, |plan| plan.servers.clone())
     );
     let lab = proxies::create_lab(sandbox)?;
     let mut repeated: Vec<Difference> = Vec::new();
     let mut runs = RUNS;
     for number in 1..=MOST_RUNS {
-        let proxies = Proxies::on(&lab, &plan)?;
-        let record = run::perform(&plan, &proxies, number)?;
-        let mut differences = properties::compare(&plan, &record);
+        let proxies = Proxies::on(&lab, &sections)?;
+        let record = run::perform(&sections, &proxies, number)?;
+        let mut differences: Vec<Difference> = sections
+            .iter()
+            .flat_map(|plan| properties::compare(plan, &record))
+            .collect();
         differences.retain(|difference| {
-            let exception = exceptions::find(&plan, difference);
+            let exception = exceptions::find(&sections, &record.import_report, difference);
             println!(
                 "run {number}: {difference} ({})",
                 exception.unwrap_or("unexpected")

@@ -5,13 +5,25 @@ use std::time::Duration;
 /// A `maxconn` that the clients never reach.
 pub(super) const HIGH_LIMIT: usize = 1000;
 
+/// The interval of a health check that doesn't come again within a run.
+pub(super) const SLOW_CHECK: Duration = Duration::from_secs(60);
+
 /// The number of a backend's machine, from 1 on.
 pub(super) type Host = u8;
 
-/// Everything that a seed determines. `None` leaves a line out of haproxy.cfg.
+/// Everything that a seed determines for one section. `None` leaves a line out of haproxy.cfg.
+///
+/// The sections of a file have the same event, layout, global options, traffic and hosts.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) event: Event,
+    /// Whether chinthe is upgraded shortly before the event. haproxy keeps running.
+    pub(super) upgrades: bool,
+    /// The ports of this section.
+    pub(super) own_ports: &'static [u16],
+    /// Whether its clients send a PROXY header.
+    pub(super) accepts_proxy: bool,
+    pub(super) transfers: Vec<Transfer>,
     pub(super) balance: Balance,
     pub(super) layout: Layout,
     pub(super) naming: Naming,
@@ -22,7 +34,7 @@ pub(super) struct Plan {
     pub(super) redispatches: bool,
     pub(super) check: Option<Check>,
     pub(super) traffic: Traffic,
-    /// The servers of each section at the start. The event happens to the first one.
+    /// The servers at the start. The event happens to the first one.
     pub(super) servers: Vec<Server>,
 }
 
@@ -98,15 +110,14 @@ pub(super) enum Family {
     Ipv6,
 }
 
-/// The values of `maxconn`.
+/// The values of `maxconn`, except those of servers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
     pub(super) process: Option<usize>,
     pub(super) section: Option<usize>,
-    pub(super) server: Option<usize>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Timeouts {
     pub(super) connect: Duration,
     pub(super) queue: Option<Duration>,
@@ -117,7 +128,6 @@ pub(super) struct Timeouts {
 /// The health check, and the options that depend on it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Check {
-    pub(super) interval: Duration,
     pub(super) fall: u32,
     pub(super) rise: u32,
     /// Whether each `server` line has a `port` for its check alone.
@@ -127,7 +137,7 @@ pub(super) struct Check {
     pub(super) closes_backups: bool,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Traffic {
     pub(super) has_bursts: bool,
     /// The largest number of client addresses.
@@ -135,6 +145,17 @@ pub(super) struct Traffic {
     /// The number of connections that stay open through the event.
     pub(super) pool: usize,
     pub(super) is_pool_idle: bool,
+}
+
+/// A stream of bytes in one direction.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Transfer {
+    pub(super) is_upload: bool,
+    pub(super) bytes: usize,
+    /// Whether the sender ends with a reset. Otherwise it half-closes, and waits for a receipt.
+    pub(super) is_aborted: bool,
+    /// Whether the receiver begins to read late.
+    pub(super) is_read_slowly: bool,
 }
 
 /// A `server` line.
@@ -147,6 +168,11 @@ pub(super) struct Server {
     pub(super) is_backup: bool,
     /// Whether the line's check asks for a role that the host never has.
     pub(super) lacks_role: bool,
+    pub(super) limit: Option<usize>,
+    /// The interval of its health check.
+    pub(super) interval: Duration,
+    /// The version of the PROXY header that it gets.
+    pub(super) header: Option<u8>,
 }
 
 /// The `id` and the host of the server that the event happens to.
@@ -156,7 +182,7 @@ pub(super) const AFFECTED: u8 = 1;
 const ADDED: u8 = 9;
 
 impl Plan {
-    /// The ports for clients.
+    /// The ports of all sections.
     pub(super) fn ports(&self) -> &'static [u16] {
         match self.layout {
             Layout::Listen | Layout::FrontendAndBackend => &[8000],
@@ -164,14 +190,35 @@ impl Plan {
         }
     }
 
-    /// The ports of each section.
-    pub(super) fn sections(&self) -> impl Iterator<Item = &'static [u16]> {
-        let ports_per_section = if self.layout == Layout::TwoSections {
-            1
-        } else {
-            2
+    pub(super) fn has_low_server_limit(&self) -> bool {
+        self.servers.iter().any(|server| is_low(server.limit))
+    }
+
+    pub(super) fn has_low_limit(&self) -> bool {
+        is_low(self.limits.process) || is_low(self.limits.section) || self.has_low_server_limit()
+    }
+
+    /// Whether the affected server is checked again in time for a verdict.
+    pub(super) fn gets_verdict(&self) -> bool {
+        self.check.is_some() && self.servers[0].interval < SLOW_CHECK
+    }
+
+    /// The hosts that clients can fill while each further client still gets a server at once.
+    pub(super) fn hosts_to_fill(&self) -> Vec<Host> {
+        let is_small = |host: &Host| {
+            self.servers
+                .iter()
+                .any(|server| server.host == *host && is_low(server.limit))
         };
-        self.ports().chunks(ports_per_section)
+        let (small, large): (Vec<_>, Vec<_>) =
+            self.regular_hosts_before().into_iter().partition(is_small);
+        // haproxy's `random` queues a client that has drawn a full server.
+        let may_wait = self.balance.is_sticky()
+            || self.balance == Balance::Random
+            || large.is_empty()
+            || is_low(self.limits.process)
+            || is_low(self.limits.section);
+        if may_wait { Vec::new() } else { small }
     }
 
     /// The `server` lines after the event.
@@ -267,12 +314,10 @@ impl Balance {
     }
 }
 
-impl Limits {
-    pub(super) fn is_any_low(self) -> bool {
-        [self.process, self.section, self.server]
-            .into_iter()
-            .any(is_low)
-    }
+/// The section that has this port.
+pub(super) fn section_at(sections: &[Plan], port: u16) -> &Plan {
+    let found = sections.iter().find(|plan| plan.own_ports.contains(&port));
+    found.expect("each port has a section")
 }
 
 /// Whether the clients can reach this limit.

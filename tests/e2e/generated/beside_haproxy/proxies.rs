@@ -42,17 +42,18 @@ pub(super) fn create_lab(mut sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
 
 pub(super) struct Proxies<'a> {
     lab: &'a Lab,
-    plan: &'a Plan,
+    sections: &'a [Plan],
     pub(super) haproxy: &'a Node,
     pub(super) chinthe: &'a Node,
 }
 
 impl<'a> Proxies<'a> {
     /// Gives both machines the servers' addresses and names.
-    pub(super) fn on(lab: &'a Lab, plan: &'a Plan) -> Result<Self, Box<dyn Error>> {
+    pub(super) fn on(lab: &'a Lab, sections: &'a [Plan]) -> Result<Self, Box<dyn Error>> {
+        let plan = &sections[0];
         let proxies = Self {
             lab,
-            plan,
+            sections,
             haproxy: lab.node("ha2")?,
             chinthe: lab.node("ha1")?,
         };
@@ -80,7 +81,7 @@ impl<'a> Proxies<'a> {
             "--no-resolv",
             "--no-hosts",
         ]);
-        for host in backends::hosts(self.plan) {
+        for host in backends::hosts(&self.sections[0]) {
             let record = |ip| format!("--host-record={},{ip}", backends::name(host));
             command.args(backends::addresses(host).map(record));
         }
@@ -98,10 +99,9 @@ impl<'a> Proxies<'a> {
 
     /// Starts both proxies, and waits for their health checks. Returns haproxy's master process.
     pub(super) fn start(&self) -> Result<Pid, Box<dyn Error>> {
-        let file = self.write_files(&self.plan.servers)?;
         let mut command = self.haproxy.machine().command("haproxy");
-        command.args(["-W", "-db", "-f"]).arg(file);
-        if self.plan.limits.process.is_none() {
+        command.args(["-W", "-db", "-f"]).arg(self.haproxy_file());
+        if self.sections[0].limits.process.is_none() {
             // haproxy would allocate memory for as many files as the host allows.
             command.args(["-n", "1000"]);
         }
@@ -132,7 +132,8 @@ impl<'a> Proxies<'a> {
             && backends
                 .iter()
                 .all(|backend| backend["health"] != "unknown");
-        let gets_command = matches!(self.plan.event, Event::Drain | Event::Reload(_));
+        let plan = &self.sections[0];
+        let gets_command = plan.upgrades || matches!(plan.event, Event::Drain | Event::Reload(_));
         status["ready"] == true || has_verdicts && !gets_command
     }
 
@@ -147,10 +148,13 @@ impl<'a> Proxies<'a> {
     }
 
     /// Writes haproxy.cfg and its import, in which only the limit of a name may need a decision.
-    /// Returns the path of haproxy.cfg.
-    pub(super) fn write_files(&self, servers: &[Server]) -> Result<PathBuf, Box<dyn Error>> {
-        let file = self.chinthe.config().with_file_name("haproxy.cfg");
-        fs::write(&file, haproxy_cfg::text(self.plan, servers))?;
+    /// Returns the report of `import`.
+    pub(super) fn write_files(
+        &self,
+        servers: fn(&Plan) -> Vec<Server>,
+    ) -> Result<String, Box<dyn Error>> {
+        let file = self.haproxy_file();
+        fs::write(&file, haproxy_cfg::text(self.sections, servers))?;
         let imported = self
             .chinthe
             .command()
@@ -167,7 +171,11 @@ impl<'a> Proxies<'a> {
             "{report}"
         );
         fs::write(self.chinthe.config(), imported.stdout)?;
-        Ok(file)
+        Ok(report.into_owned())
+    }
+
+    fn haproxy_file(&self) -> PathBuf {
+        self.chinthe.config().with_file_name("haproxy.cfg")
     }
 
     pub(super) fn reload(&self, haproxy_master: Pid) -> Outcome {
@@ -186,7 +194,8 @@ impl<'a> Proxies<'a> {
                 .args(["drain", &format!("{name}/s{AFFECTED}")])
                 .succeed()?;
         }
-        for name in self.plan.sections().map(haproxy_cfg::section_name) {
+        for plan in self.sections {
+            let name = haproxy_cfg::section_name(plan.own_ports);
             let error = self.ask_haproxy(&format!("set server {name}/s{AFFECTED} state drain"))?;
             assert_eq!(error.trim(), "");
         }

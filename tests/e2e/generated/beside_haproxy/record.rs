@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::plan::{Family, Host};
+use super::plan::{Family, Host, Transfer};
 
 /// The groups of clients, in the order in which they come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Phase {
-    /// One client at a time, each from another address, at an idle proxy.
+    /// One client at a time, each from another address, at an idle proxy. Clients of small servers
+    /// stay until its end, so that these are full.
     FirstSurvey,
     /// The connections that stay open through the next three phases.
     Pool,
@@ -40,6 +41,8 @@ pub(super) struct Client {
     pub(super) source: Ipv4Addr,
     /// The proxy's port.
     pub(super) port: u16,
+    /// Whether `source` is only in a PROXY header.
+    pub(super) sends_header: bool,
 }
 
 /// One connection of a client.
@@ -60,6 +63,8 @@ pub(super) struct Reply {
     pub(super) host: Host,
     /// The family of the connection from the proxy to the server.
     pub(super) family: Family,
+    /// The version of the PROXY header that the server has got, and the last byte of its source.
+    pub(super) header: Option<(u8, u8)>,
 }
 
 /// The result of a connection's last request.
@@ -67,6 +72,17 @@ pub(super) struct Reply {
 pub(super) enum Fate {
     Works,
     Closed,
+    Hangs,
+}
+
+/// How the stream of a transfer ends for its receiver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Delivery {
+    /// All bytes arrive with an orderly end, and the sender gets the receipt.
+    Complete,
+    /// The end is orderly, but bytes or the receipt are missing.
+    LooksComplete,
+    Reset,
     Hangs,
 }
 
@@ -103,12 +119,19 @@ impl<T: fmt::Debug> fmt::Display for Both<T> {
     }
 }
 
+/// A port, a transfer at it, and how that has ended. `None` if its client was not served.
+pub(super) type Delivered = (u16, Transfer, Both<Option<Delivery>>);
+
 pub(super) struct Record {
     pub(super) event_at: Instant,
     /// Whether the machine was too busy to start each client on time.
     pub(super) is_disturbed: bool,
     /// Each client at both proxies, in the order of their arrival.
     pub(super) visits: Vec<Both<Visit>>,
+    pub(super) transfers: Vec<Delivered>,
+    /// The metrics of chinthe that differ from what clients and servers have done until the end of a phase.
+    pub(super) wrong_counters: Vec<(Phase, String)>,
+    pub(super) import_report: String,
 }
 
 impl Record {
@@ -135,13 +158,14 @@ impl fmt::Display for Record {
                 phase,
                 source,
                 port,
+                ..
             } = client;
             // The difference of two instants is never negative.
             let time =
                 (began - self.event_at).as_secs_f64() - (self.event_at - began).as_secs_f64();
             let Both { haproxy, chinthe } = both.map(|visit| {
                 let server = match visit.reply {
-                    Some(Reply { host, family }) => format!("host{host} {family:?}"),
+                    Some(Reply { host, family, .. }) => format!("host{host} {family:?}"),
                     None => "not served".into(),
                 };
                 format!(

@@ -1,7 +1,7 @@
 //! Which server the clients get.
 
 use super::super::backends;
-use super::super::plan::{Balance, Naming, is_low};
+use super::super::plan::{Balance, Naming};
 use super::super::record::{Both, Phase, Visit};
 use super::Sample;
 
@@ -31,6 +31,7 @@ fn compare_with_previous_visit(
             other.client.source == client.source && are_compared(other.client.port, client.port)
         };
         if client.phase == sample.phase
+            && sample.plan.own_ports.contains(&client.port)
             && let Some(before) = served[..index]
                 .iter()
                 .rfind(|both| is_same_client(&both.chinthe))
@@ -52,7 +53,8 @@ fn compare_with_previous_visit(
 /// function decides which clients do that.
 fn is_moved_by_event(sample: &Sample<'_>, before: &Visit, now: &Visit) -> bool {
     let plan = sample.plan;
-    let is_changing = before.client.phase < Phase::Settled || plan.has_slow_start();
+    let is_changing =
+        before.client.phase < Phase::Settled || plan.has_slow_start() || !plan.gets_verdict();
     plan.event.changes_servers()
         && is_changing
         && now.answered().max(before.answered()) > sample.record.event_at
@@ -68,7 +70,7 @@ pub(super) fn compare_shares(sample: &Sample<'_>) -> Option<String> {
         Phase::Pool => true,
         // One connection of the pool more or less can decide where all further clients go.
         Phase::BeforeEvent | Phase::Settled => {
-            let counts_connections = is_low(plan.limits.server)
+            let counts_connections = plan.has_low_server_limit()
                 || matches!(plan.balance, Balance::LeastConnections | Balance::Random);
             plan.traffic.pool == 0 || !counts_connections
         }
@@ -117,7 +119,7 @@ pub(super) fn compare_backups(sample: &Sample<'_>) -> Option<String> {
     let has_backup = plan.servers.iter().any(|server| server.is_backup);
     let needs_backup = has_backup && plan.regular_hosts_after().is_empty();
     if needs_backup
-        && plan.limits.is_any_low()
+        && plan.has_low_limit()
         && settled.haproxy.iter().all(|visit| visit.reply.is_none())
     {
         return None;

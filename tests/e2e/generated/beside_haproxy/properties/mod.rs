@@ -31,12 +31,18 @@ pub(super) enum Property {
     Closed,
     /// No `maxconn` is exceeded.
     Limit,
+    /// A server gets the PROXY header of its line, with the client's address.
+    Header,
+    /// A stream ends for its receiver as its sender has ended it.
+    Ending,
+    /// chinthe's counters of connections and bytes match what clients and servers have done.
+    Counters,
 }
 
 /// Returns what each side did, if the property doesn't hold.
 type Comparison = fn(&Sample<'_>) -> Option<String>;
 
-const COMPARISONS: [(Property, Comparison); 10] = [
+const COMPARISONS: [(Property, Comparison); 14] = [
     (Property::Served, waiting::compare_failures),
     (Property::Delay, waiting::compare_delays),
     (Property::Order, waiting::compare_order),
@@ -47,9 +53,13 @@ const COMPARISONS: [(Property, Comparison); 10] = [
     (Property::Family, choice::compare_families),
     (Property::Closed, connections::compare_fates),
     (Property::Limit, connections::compare_peaks),
+    (Property::Closed, connections::compare_survivors),
+    (Property::Header, connections::compare_headers),
+    (Property::Ending, connections::compare_endings),
+    (Property::Counters, connections::find_wrong_counter),
 ];
 
-/// The visits of one phase, and the run that they belong to.
+/// The visits of one phase at one section, and the run that they belong to.
 struct Sample<'a> {
     plan: &'a Plan,
     record: &'a Record,
@@ -68,25 +78,34 @@ impl Sample<'_> {
 pub(super) struct Difference {
     pub(super) property: Property,
     pub(super) phase: Phase,
+    /// The first port of the section.
+    pub(super) port: u16,
     seen: String,
 }
 
 impl Difference {
     pub(super) fn is_like(&self, other: &Self) -> bool {
-        (self.property, self.phase) == (other.property, other.phase)
+        (self.property, self.phase, self.port) == (other.property, other.phase, other.port)
     }
 }
 
 impl fmt::Display for Difference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} in {:?}: {}", self.property, self.phase, self.seen)
+        write!(
+            f,
+            "{:?} in {:?} at {}: {}",
+            self.property, self.phase, self.port, self.seen
+        )
     }
 }
 
 pub(super) fn compare(plan: &Plan, record: &Record) -> Vec<Difference> {
     let mut differences = Vec::new();
     for phase in Phase::ALL {
-        let visits = record.select(|other| other == phase);
+        let visits = record.select(|other| other == phase).map(|visits| {
+            let is_own = |visit: &Visit| plan.own_ports.contains(&visit.client.port);
+            visits.iter().copied().filter(is_own).collect()
+        });
         let sample = Sample {
             plan,
             record,
@@ -97,6 +116,7 @@ pub(super) fn compare(plan: &Plan, record: &Record) -> Vec<Difference> {
             differences.extend(comparison(&sample).map(|seen| Difference {
                 property,
                 phase,
+                port: plan.own_ports[0],
                 seen,
             }));
         }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::super::clients;
-use super::super::plan::{Event, is_low};
+use super::super::plan::Event;
 use super::super::record::{Phase, Visit};
 use super::Sample;
 
@@ -21,7 +21,7 @@ pub(super) fn compare_failures(sample: &Sample<'_>) -> Option<String> {
     let failed = sample.count(|visit| visit.reply.is_none() && !depends_on_luck(sample, visit));
     // A client that haproxy serves shortly before a timeout might have failed as well.
     let mut timeout = clients::TIMEOUT;
-    if is_low(plan.limits.server) {
+    if plan.has_low_server_limit() {
         timeout = timeout.min(plan.timeouts.queue.unwrap_or(plan.timeouts.connect));
     }
     let is_near = |visit: &Visit| {
@@ -51,12 +51,12 @@ pub(super) fn compare_delays(sample: &Sample<'_>) -> Option<String> {
         waits
     });
     let mut margin = MUCH_LATER;
-    if let Some(check) = sample.plan.check
+    if sample.plan.gets_verdict()
         && sample.phase == Phase::AfterEvent
         && sample.plan.event.changes_servers()
     {
         // One proxy may have checked just before the event, and the other one just after it.
-        margin += check.interval;
+        margin += sample.plan.servers[0].interval;
     }
     let ranks = waits.haproxy.iter().zip(&waits.chinthe);
     let late: Vec<_> = ranks
@@ -73,7 +73,7 @@ pub(super) fn compare_delays(sample: &Sample<'_>) -> Option<String> {
 fn has_more_to_serve(sample: &Sample<'_>) -> bool {
     let so_far = sample.record.select(|phase| phase <= sample.phase);
     let failed = so_far.map(|visits| visits.iter().filter(|visit| visit.reply.is_none()).count());
-    sample.plan.limits.is_any_low()
+    sample.plan.has_low_limit()
         && sample.phase != Phase::LastSurvey
         && failed.haproxy > failed.chinthe
 }
@@ -87,14 +87,15 @@ fn depends_on_luck(sample: &Sample<'_>, visit: &Visit) -> bool {
     }
     // Each hash function sends the clients that have to move into other queues.
     let meets_other_queues = plan.balance.is_sticky()
-        && is_low(plan.limits.server)
+        && plan.has_low_server_limit()
         && plan.traffic.has_bursts
         && plan.regular_hosts_after().len() > 1
         && sample.phase != Phase::LastSurvey;
+    let interval = plan.servers[0].interval;
     // Until the verdict, the only server or the only free places may be in use on one side alone.
     let verdict_time = match (plan.event, plan.check) {
-        (Event::Returns | Event::PassesCheck, Some(check)) => check.interval * (check.rise + 1),
-        (Event::FailsCheck, Some(check)) => check.interval * (check.fall + 1),
+        (Event::Returns | Event::PassesCheck, Some(check)) => interval * (check.rise + 1),
+        (Event::FailsCheck, Some(check)) => interval * (check.fall + 1),
         (Event::Drain | Event::Reload(_), _) => MUCH_LATER,
         _ => Duration::ZERO,
     };
@@ -103,13 +104,13 @@ fn depends_on_luck(sample: &Sample<'_>, visit: &Visit) -> bool {
         .iter()
         .all(|server| server.host == plan.changed_host());
     let needs_server = is_only_host && !matches!(plan.event, Event::Reload(_))
-        || is_low(plan.limits.server) && plan.traffic.has_bursts;
+        || plan.has_low_server_limit() && plan.traffic.has_bursts;
     meets_other_queues || needs_server && visit.began < event_at + verdict_time
 }
 
 pub(super) fn compare_order(sample: &Sample<'_>) -> Option<String> {
     let plan = sample.plan;
-    if !plan.limits.is_any_low() {
+    if !plan.has_low_limit() {
         return None;
     }
     let is_ahead = |late: &Visit, early: &Visit| {
@@ -119,7 +120,7 @@ pub(super) fn compare_order(sample: &Sample<'_>) -> Option<String> {
         let may_be_connecting = plan.event.disturbs_connects()
             && late.answered() > sample.record.event_at
             && (sample.phase < Phase::Settled
-                || plan.check.is_none()
+                || !plan.gets_verdict()
                 || plan.event == Event::LosesPacket);
         is_same_queue
             && !may_be_connecting
