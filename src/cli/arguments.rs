@@ -196,6 +196,13 @@ Examples:
         #[command(flatten)]
         node: ChangeArguments,
     },
+    /// Remove a dead node that the configuration file doesn't name
+    #[command(after_help = "\
+The command acts on all nodes. If the dead node starts again, it joins again.
+
+Examples:
+  sudo chinthe forget ha3")]
+    Forget(super::forget::ForgetArguments),
     /// Switch to the installed binary, without closing connections or moving VIPs
     #[command(after_help = "\
 Install the new binary in the place of the old one first. Upgrade one node after the other.

@@ -9,6 +9,7 @@ mod connections;
 mod doctor;
 mod events;
 mod explain;
+mod forget;
 mod import;
 mod init;
 mod output;
@@ -90,6 +91,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Check { file } => check::run(&file)?,
         Command::Doctor(arguments) => return doctor::run(&arguments),
         Command::Import(arguments) => return Ok(import::run(&arguments)),
+        Command::Forget(arguments) => forget::run(&arguments)?,
         Command::Adopt(arguments) => adopt::run(arguments)?,
         Command::Lab(arguments) => return Ok(run_lab(arguments)),
         Command::Status(arguments) => return status::run(&arguments),

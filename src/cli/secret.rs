@@ -192,9 +192,10 @@ fn wait_for_all(
     while began.elapsed() < TIMEOUT {
         std::thread::park_timeout(POLL_INTERVAL);
         let (_, status) = admin::fetch_status(target)?;
-        let members = status.members.iter().filter(|member| {
-            member.state != MemberState::Left && !status.removed_members.contains(&member.name)
-        });
+        let members = status
+            .members
+            .iter()
+            .filter(|member| member.state != MemberState::Left);
         let late = members
             .filter(|member| !is_done(&member.secret_ids))
             .map(|member| format!("`{}`", member.name));

@@ -7,10 +7,11 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::guard::{Reached, Reset, VipOrder, VipReport};
+use crate::members::NodeRecord;
 use crate::model::{
     Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, ConnectionList,
     Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation,
-    ResolvedAddress, ServiceId, Time, Transition, Verdict, VerdictChange, VipId,
+    ResolvedAddress, ServiceId, Stamp, Time, Transition, Verdict, VerdictChange, VipId,
 };
 use crate::paths;
 
@@ -34,6 +35,22 @@ pub enum Input {
     /// An authenticated message has a format that this version can't read. Its sender may hold any
     /// VIP.
     OtherVersion,
+    /// A node at this address has proven that it has the secret.
+    Contact(IpAddr),
+    /// The DNS result for a host name in `seeds`. It has at least one address.
+    SeedResolved {
+        host: String,
+        addresses: Vec<IpAddr>,
+    },
+    /// What a running member has published by gossip. `wall_clock` is this node's, in milliseconds since
+    /// the epoch.
+    Gossip {
+        member: MemberId,
+        values: MemberGossip,
+        wall_clock: u64,
+    },
+    /// An operator removes an absent node that the file doesn't name.
+    Forget(MemberId),
     /// The guard of a member's dead daemon resigned on its behalf.
     GuardResigned {
         of: MemberId,
@@ -210,6 +227,8 @@ impl Input {
                 | Self::Hidden { .. }
                 | Self::ConnectionsListed(_)
                 | Self::Received { .. }
+                | Self::Contact(_)
+                | Self::Gossip { .. }
                 | Self::HealthChecked { .. }
                 | Self::HealthRepeated { .. }
                 | Self::CommandChecked { .. }
@@ -219,6 +238,17 @@ impl Input {
                 | Self::Clients(_)
         )
     }
+}
+
+/// The gossip values of a member that the roster and the end of overrides depend on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberGossip {
+    /// The address of the member's admin server, if other machines can reach it.
+    pub admin: Option<SocketAddr>,
+    /// The member's [`Roster::absent`](crate::Roster::absent).
+    pub absent_nodes: Vec<(MemberId, NodeRecord)>,
+    /// The member's [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).
+    pub orphaned_overrides: BTreeSet<Stamp>,
 }
 
 /// The state of the bulk syncs in which nodes send each other their kernel-forwarded connections.
@@ -241,7 +271,7 @@ pub struct Transfers {
     reason = "the description of a variant covers its obvious fields"
 )]
 pub enum Output {
-    /// Send the advertisement to every known member, and as a beacon over the VIPs' interfaces
+    /// Send the advertisement to the roster's recipients, and as a beacon over the VIPs' interfaces
     /// while this node holds any.
     Advertise(Advertisement),
     /// Send a message to one member.
@@ -278,8 +308,10 @@ pub enum Output {
     PauseHealthChecks { backend: BackendId, pause: bool },
     /// An operator override was new to this node and has to reach all members.
     OverrideChanged { entry: Override },
-    /// A member was removed from the membership: send nothing more to its last address.
-    MemberRemoved { member: MemberId, address: IpAddr },
+    /// A member's advertisement and its health views were removed.
+    MemberRemoved { member: MemberId },
+    /// The [roster](crate::Roster) has changed, and perhaps its recipients.
+    RosterChanged,
     /// Check all addresses of a backend now.
     CheckBackend { backend: BackendId },
     /// Another machine claims a VIP that this node holds.

@@ -31,7 +31,7 @@
 //! |---|---|
 //! | `model` | the data that all parts share: ids, times, settings, messages, overrides, causes and reasons |
 //! | `guard` | the decisions of the guard process: addresses, fence, and its checks of the network |
-//! | `members` | the other nodes, as their advertisements show them |
+//! | `members` | the roster of the other nodes, and their latest advertisements |
 //! | `paths` | path checks, and what their results mean |
 //! | `event` | the inputs and outputs |
 //! | `services` | backends and checks, and which backends get clients |
@@ -66,8 +66,11 @@ mod control;
 pub use self::control::{Core, SavedState, ideal_answer, notify, round, supervisor, watch};
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
-pub use self::event::{Claimant, Input, Output, Transfers};
-pub use self::members::{Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Views};
+pub use self::event::{Claimant, Input, MemberGossip, Output, Transfers};
+pub use self::members::{
+    Absence, Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Named, NodeRecord,
+    Roster, Views,
+};
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, Damping, Shortage, Spares};
 pub use self::services::{

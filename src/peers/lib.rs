@@ -28,15 +28,13 @@ mod sender;
 pub mod gossip;
 pub mod vrrp;
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_config::Failure;
-use chinthe_core::{Advertisement, Incarnation, Input, LastSeen, MemberId, Message, Time};
+use chinthe_core::{Advertisement, Incarnation, Input, MemberId, Message, Time};
 use chinthe_wire::seal::{Channel, Envelope, Opened, Reject, Route, SavedEnvelope};
 use chinthe_wire::{member_id, message};
 
@@ -46,20 +44,15 @@ use self::sockets::{BeaconSockets, UnicastSocket};
 pub use self::identity::Identity;
 pub use self::sockets::{PORT, bind};
 
-/// This node sends to no more addresses than this.
-const MAX_ADDRESSES: usize = 128;
-/// A member that another one received less than this ago is probably running.
-const RECENTLY_SEEN: Duration = Duration::from_secs(1);
-/// How long this node sends to an address that another member has mentioned. In this time the new
-/// node proves itself, or it is mentioned again.
-const MENTION_VALID: Duration = Duration::from_secs(5);
-
 /// More than fit into the usual buffer of a socket.
 const MAX_QUEUED_BEACONS: usize = 1024;
 /// The shortest time between two answers to refused datagrams.
 const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The sockets, and the addresses of the other nodes.
+/// The shortest time between two queries because of beacons, which a stranger can record and repeat.
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The sockets and envelopes for the datagrams between nodes.
 pub struct Peers {
     unicast: UnicastSocket,
     sender: Arc<Sender>,
@@ -69,23 +62,12 @@ pub struct Peers {
     guard_envelope: Envelope,
     connections_envelope: Envelope,
     own_address: SocketAddr,
-    addresses: BTreeMap<SocketAddr, Source>,
-    /// From where each member sends to this node's own address. The source of a beacon is an
-    /// address of another interface, and can be a VIP.
-    senders: BTreeMap<MemberId, IpAddr>,
+    /// The roster's recipients, in ascending order.
+    recipients: Vec<SocketAddr>,
+    /// When this node last sent a query because of a beacon.
+    discovery_sent_at: Time,
     /// When this node last answered a refused datagram.
     refusal_sent_at: Option<Time>,
-}
-
-/// Why this node sends to an address. The later variants outrank the earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Source {
-    /// Another member has received a node from there lately.
-    Mentioned { until: Time },
-    /// A node there has the cluster's secret. Removed together with the member.
-    Proven,
-    /// The configuration names it. Never removed: the node may come back at any time.
-    Configured,
 }
 
 /// What a datagram was.
@@ -97,8 +79,8 @@ enum Source {
 pub enum Received {
     /// A message for the core.
     Input(Channel, Input),
-    /// A new node has proven that it has the secret. It does not know this node's state yet.
-    Proven,
+    /// The node at this address has proven that it has the secret. It lacks this node's state.
+    Proven(IpAddr),
     /// Another part of the handshake. Nothing is left to do.
     Handshake,
     /// A part of a message whose other parts have not all arrived.
@@ -131,8 +113,8 @@ impl Peers {
             guard_envelope: identity.envelope(Channel::Guard),
             connections_envelope: identity.envelope(Channel::Connections),
             own_address: identity.address,
-            addresses: BTreeMap::new(),
-            senders: BTreeMap::new(),
+            recipients: Vec::new(),
+            discovery_sent_at: Time::ZERO,
             refusal_sent_at: None,
         })
     }
@@ -156,12 +138,7 @@ impl Peers {
 
     /// Continues the old daemon's incarnation, so that the other nodes need no handshake and their
     /// grants stay valid.
-    pub fn restore(
-        &mut self,
-        saved: &[SavedEnvelope],
-        senders: BTreeMap<MemberId, IpAddr>,
-        now: Time,
-    ) {
+    pub fn restore(&mut self, saved: &[SavedEnvelope], now: Time) {
         let envelopes = [
             &mut self.envelope,
             &mut self.beacon_envelope,
@@ -172,8 +149,6 @@ impl Peers {
             .into_iter()
             .zip(saved)
             .for_each(|(envelope, saved)| envelope.restore(saved, now));
-        self.add(senders.values().map(|ip| SocketAddr::new(*ip, PORT)));
-        self.senders = senders;
         // The old daemon has received the same beacons. They would count as repeated ones.
         for _ in 0..MAX_QUEUED_BEACONS {
             if self.beacons.receive().is_none() {
@@ -189,7 +164,6 @@ impl Peers {
         self.sender.set_source(Arc::clone(&socket));
         self.unicast = UnicastSocket::new(socket);
         self.own_address = own_address;
-        self.addresses.remove(&own_address);
         Ok(())
     }
 
@@ -203,73 +177,14 @@ impl Peers {
         self.beacons.set_interfaces(interfaces)
     }
 
-    /// Adds addresses of running members. True if one of them is new.
-    pub fn add(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
-        self.add_from(Source::Proven, addresses)
-    }
-
-    /// Adds addresses from the configuration. True if one of them is new.
-    pub fn add_configured(&mut self, addresses: impl IntoIterator<Item = SocketAddr>) -> bool {
-        self.add_from(Source::Configured, addresses)
-    }
-
-    fn add_from(
-        &mut self,
-        source: Source,
-        addresses: impl IntoIterator<Item = SocketAddr>,
-    ) -> bool {
-        let before = self.addresses.len();
-        for address in addresses {
-            let is_full = self.addresses.len() >= MAX_ADDRESSES;
-            match self.addresses.entry(address) {
-                Entry::Occupied(mut known) => {
-                    let best = source.max(*known.get());
-                    known.insert(best);
-                }
-                Entry::Vacant(unknown)
-                    if (!is_full || source == Source::Configured)
-                        && address != self.own_address =>
-                {
-                    unknown.insert(source);
-                }
-                Entry::Vacant(_) => {}
-            }
-        }
-        self.addresses.len() > before
-    }
-
-    /// Adds members that another member has received lately. So nodes that start together find each
-    /// other within one round trip, without gossip.
-    fn add_mentioned(&mut self, last_seen: &[LastSeen], now: Time) {
-        self.addresses
-            .retain(|_, source| !matches!(source, Source::Mentioned { until } if *until <= now));
-        let recent = last_seen.iter().filter(|member| member.age < RECENTLY_SEEN);
-        let addresses = recent.map(|member| SocketAddr::new(member.address, PORT));
-        self.add_from(
-            Source::Mentioned {
-                until: now + MENTION_VALID,
-            },
-            addresses,
-        );
-    }
-
-    /// Removes the address of a member that is gone, unless the configuration names it.
-    pub fn remove(&mut self, address: IpAddr) {
-        self.senders.retain(|_, sender| *sender != address);
-        let address = SocketAddr::new(address, PORT);
-        if self.addresses.get(&address) != Some(&Source::Configured) {
-            self.addresses.remove(&address);
-        }
-    }
-
-    /// How many addresses get this node's advertisements.
-    pub fn count(&self) -> usize {
-        self.addresses.len()
+    /// Replaces the addresses that get this node's advertisements. They have to be in ascending order.
+    pub fn set_recipients(&mut self, recipients: Vec<SocketAddr>) {
+        self.recipients = recipients;
     }
 
     /// The addresses that get this node's advertisements.
-    pub fn addresses(&self) -> Vec<SocketAddr> {
-        self.addresses.keys().copied().collect()
+    pub fn recipients(&self) -> &[SocketAddr] {
+        &self.recipients
     }
 
     /// Sends an advertisement to all addresses, and also as a beacon if this node holds a VIP.
@@ -282,7 +197,7 @@ impl Peers {
                 broadcast_sequence: None,
                 ..advertisement.clone()
             };
-            let body = message::encode(&Message::Advertisement(beacon));
+            let body = message::encode_beacon(self.own_address.ip(), beacon);
             let datagrams = self.beacon_envelope.seal(&body, Route::BEACON);
             beacons = datagrams
                 .iter()
@@ -291,13 +206,13 @@ impl Peers {
                 .unwrap_or(0);
         }
         let body = message::encode(&Message::Advertisement(advertisement));
-        self.sender.set_recipients(&self.addresses());
-        for address in self.addresses.keys() {
+        self.sender.set_recipients(&self.recipients);
+        for address in &self.recipients {
             let route = self.route_to(address.ip());
             self.sender
                 .send(&self.envelope.seal(&body, route), *address);
         }
-        (self.addresses.len() as u64, beacons)
+        (self.recipients.len() as u64, beacons)
     }
 
     /// Sends a message to one member.
@@ -360,14 +275,7 @@ impl Peers {
             (channel, envelope.open(datagram, route, now), from, age)
         } else {
             let (datagram, from, age) = self.beacons.receive()?;
-            let opened = match self.beacon_envelope.open(datagram, Route::BEACON, now) {
-                // The handshake takes place by unicast and holds for both.
-                Ok(Opened::Reply(_)) => {
-                    self.contact_holder(from.ip());
-                    Err(Reject::Unproven)
-                }
-                opened => opened,
-            };
+            let opened = self.beacon_envelope.open(datagram, Route::BEACON, now);
             (Channel::Beacon, opened, from, age)
         };
         Some(match opened {
@@ -378,28 +286,25 @@ impl Peers {
                 sender,
                 incarnation,
                 body,
-            }) => {
-                if channel == Channel::Advertisement {
-                    self.add([SocketAddr::new(from.ip(), PORT)]);
+            }) => match self.input(channel, (sender, incarnation), from.ip(), &body, age, now) {
+                Ok(input) => Received::Input(channel, input),
+                Err(Reject::Version) => {
+                    self.beacon_envelope
+                        .accept_incarnation(sender, incarnation, now);
+                    Received::OtherVersion(channel, from)
                 }
-                match self.input(channel, (sender, incarnation), from.ip(), &body, age, now) {
-                    Ok(input) => Received::Input(channel, input),
-                    Err(Reject::Version) => {
-                        self.beacon_envelope
-                            .accept_incarnation(sender, incarnation, now);
-                        Received::OtherVersion(channel, from)
-                    }
-                    Err(reject) => Received::Rejected(channel, reject, from),
-                }
-            }
+                Err(reject) => Received::Rejected(channel, reject, from),
+            },
             Ok(Opened::Incomplete) => Received::Incomplete,
             Ok(Opened::Reply(reply)) => {
                 self.sender.send(&[reply], from);
                 Received::Handshake
             }
-            Ok(Opened::Proven(_)) => {
-                self.add([SocketAddr::new(from.ip(), PORT)]);
-                Received::Proven
+            Ok(Opened::Proven(_)) => Received::Proven(from.ip()),
+            Ok(Opened::UnprovenBeacon(body)) => {
+                let sender = message::split_beacon(&body).map_or(from.ip(), |(sender, _)| sender);
+                self.contact_holder(sender, now);
+                Received::Rejected(channel, Reject::Unproven, from)
             }
             Err(reject) => {
                 self.answer_refused(reject, length, from, now);
@@ -408,15 +313,12 @@ impl Peers {
         })
     }
 
-    /// A node without configured peers finds its cluster by the beacon of a holder: the query
-    /// begins the handshake. It is shorter than the beacon, so a recording with a forged sender
-    /// address does not multiply traffic.
-    fn contact_holder(&mut self, address: IpAddr) {
-        if !self
-            .addresses
-            .values()
-            .any(|source| *source == Source::Configured)
-        {
+    /// Begins the handshake with the sender of a beacon. So a node finds its cluster without a seed
+    /// that runs. The query is shorter than the beacon, so a recording does not multiply traffic.
+    fn contact_holder(&mut self, address: IpAddr, now: Time) {
+        let is_recipient = self.recipients.contains(&(address, PORT).into());
+        if !is_recipient && now.since(self.discovery_sent_at) >= DISCOVERY_INTERVAL {
+            self.discovery_sent_at = now;
             self.send(address, &Message::Query);
         }
     }
@@ -435,7 +337,7 @@ impl Peers {
         let is_due = self
             .refusal_sent_at
             .is_none_or(|at| now.since(at) >= REFUSAL_INTERVAL);
-        if is_node && is_due && !self.addresses.contains_key(&from) {
+        if is_node && is_due && !self.recipients.contains(&from) {
             let answer = self
                 .envelope
                 .seal(&message::encode(&Message::Query), self.route_to(from.ip()));
@@ -455,6 +357,11 @@ impl Peers {
         age: Duration,
         now: Time,
     ) -> Result<Input, Reject> {
+        let (address, body) = if channel == Channel::Beacon {
+            message::split_beacon(body)?
+        } else {
+            (address, body)
+        };
         let message = message::decode(body)?;
         if channel == Channel::Guard {
             return match message {
@@ -476,14 +383,7 @@ impl Peers {
                 .accept_incarnation(sender, advertisement.guard, now);
             self.connections_envelope
                 .accept_incarnation(sender, incarnation, now);
-            self.add_mentioned(&advertisement.last_seen, now);
         }
-        let address = if channel == Channel::Beacon {
-            self.senders.get(&sender).copied().unwrap_or(address)
-        } else {
-            self.senders.insert(sender, address);
-            address
-        };
         Ok(Input::Received {
             from: sender,
             address,

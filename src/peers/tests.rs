@@ -89,7 +89,7 @@ fn receive_message(peers: &mut Peers) -> (MemberId, Message) {
 
 /// Lets `b` send its first advertisement to `a`, and prove that it has the secret.
 fn handshake(a: &mut Peers, b: &mut Peers) {
-    b.add([a.own_address]);
+    b.set_recipients(vec![a.own_address]);
     b.advertise(advertisement("b", 9), false);
     assert!(
         matches!(wait_and_receive(a), Received::Handshake),
@@ -99,15 +99,16 @@ fn handshake(a: &mut Peers, b: &mut Peers) {
         matches!(wait_and_receive(b), Received::Handshake),
         "b answers it"
     );
-    assert!(matches!(wait_and_receive(a), Received::Proven));
+    assert!(
+        matches!(wait_and_receive(a), Received::Proven(address) if address == b.own_address.ip())
+    );
 }
 
 #[test]
-fn a_node_that_has_proven_itself_is_received_and_gets_advertisements() {
+fn a_node_that_has_proven_itself_is_received() {
     let mut a = open("a", 1, SECRET, "c");
     let mut b = open("b", 2, SECRET, "c");
     handshake(&mut a, &mut b);
-    assert_eq!(a.addresses(), [address(2)]);
     b.advertise(advertisement("b", 9), false);
     assert_eq!(
         receive_message(&mut a),
@@ -118,59 +119,6 @@ fn a_node_that_has_proven_itself_is_received_and_gets_advertisements() {
     );
     b.send(address(1).ip(), &Message::Query);
     assert_eq!(receive_message(&mut a), (member_id("b"), Message::Query));
-}
-
-#[test]
-fn a_node_that_another_member_mentions_gets_advertisements_for_a_while() {
-    let mut a = open("a", 12, SECRET, "c");
-    let mut b = open("b", 13, SECRET, "c");
-    handshake(&mut a, &mut b);
-    let seen = |last, age| LastSeen {
-        member: member_id("c"),
-        address: address(last).ip(),
-        age: Duration::from_millis(age),
-    };
-    // A running node, one that is long gone, and `a` itself.
-    let last_seen = vec![seen(14, 100), seen(15, 5000), seen(12, 0)];
-    b.advertise(
-        Advertisement {
-            last_seen,
-            ..advertisement("b", 9)
-        },
-        false,
-    );
-    receive_message(&mut a);
-    assert_eq!(a.addresses(), [address(13), address(14)]);
-    a.add_mentioned(&[], NOW + MENTION_VALID);
-    assert_eq!(a.addresses(), [address(13)]);
-}
-
-#[test]
-fn the_number_of_addresses_is_limited() {
-    let mut a = open("a", 16, SECRET, "c");
-    let last_seen: Vec<_> = (0..=u8::MAX)
-        .map(|last| LastSeen {
-            member: member_id("c"),
-            address: Ipv4Addr::new(192, 0, 2, last).into(),
-            age: Duration::ZERO,
-        })
-        .collect();
-    a.add_mentioned(&last_seen, NOW);
-    assert_eq!(a.addresses().len(), MAX_ADDRESSES);
-}
-
-#[test]
-fn only_configured_addresses_stay_when_their_members_are_gone() {
-    let mut a = open("a", 17, SECRET, "c");
-    assert!(a.add_configured([address(18)]));
-    assert!(a.add([address(18), address(19)]));
-    assert!(
-        !a.add([address(17), address(18)]),
-        "its own address and a known one are not new"
-    );
-    a.remove(address(18).ip());
-    a.remove(address(19).ip());
-    assert_eq!(a.addresses(), [address(18)]);
 }
 
 #[test]
@@ -227,7 +175,7 @@ fn datagrams_of_strangers_are_rejected_with_the_reason() {
         (&mut wrong_cluster, Reject::Cluster),
         (&mut same_name, Reject::Own),
     ] {
-        stranger.add([address(5)]);
+        stranger.set_recipients(vec![address(5)]);
         stranger.advertise(advertisement("b", 9), false);
         match wait_and_receive(&mut a) {
             Received::Rejected(Channel::Advertisement, reason, _) => assert_eq!(reason, expected),
@@ -242,14 +190,13 @@ fn datagrams_of_strangers_are_rejected_with_the_reason() {
         wait_and_receive(&mut a),
         Received::Rejected(_, Reject::Short, _)
     ));
-    assert!(a.addresses().is_empty(), "strangers get no advertisements");
 }
 
 #[test]
 fn a_stranger_learns_once_a_second_that_it_is_refused() {
     let mut a = open("a", 20, SECRET, "c");
     let mut stranger = open("b", 21, b"another secret of thirty-two bytes", "c");
-    stranger.add([address(20)]);
+    stranger.set_recipients(vec![address(20)]);
     for _ in 0..2 {
         stranger.advertise(advertisement("b", 9), false);
         assert!(matches!(

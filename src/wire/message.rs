@@ -119,6 +119,21 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
     Ok(message)
 }
 
+/// Encodes the body of a beacon: the version, the sender's own address, and then its advertisement as
+/// a message. The source of the packet can be the address of another interface, or a VIP.
+pub fn encode_beacon(sender: IpAddr, advertisement: Advertisement) -> Vec<u8> {
+    [
+        to_bytes(&(VERSION, sender)),
+        encode(&Message::Advertisement(advertisement)),
+    ]
+    .concat()
+}
+
+/// Splits the body of a beacon, or its beginning, into the sender's own address and the message.
+pub fn split_beacon(body: &[u8]) -> Result<(IpAddr, &[u8]), Reject> {
+    postcard::take_from_bytes(strip_version(body)?).map_err(|_| Reject::Malformed)
+}
+
 fn is_valid(advertisement: &Advertisement) -> bool {
     let is_printable = |text: &str| text.len() <= MAX_TEXT && !text.contains(char::is_control);
     is_printable(&advertisement.name)

@@ -170,6 +170,9 @@ pub enum Opened {
     },
     /// A part of a message whose other parts have not all arrived.
     Incomplete,
+    /// The beginning of a beacon whose sender has not proven its incarnation. It can be a recording.
+    /// The handshake takes place by unicast.
+    UnprovenBeacon(Vec<u8>),
     /// Part of the handshake: send this datagram back to the sender's address.
     Reply(Vec<u8>),
     /// The sender has proven its incarnation. Its next messages are accepted.
@@ -381,6 +384,10 @@ impl Envelope {
                             body,
                         }))
                     }
+                    Opened::UnprovenBeacon(part) => {
+                        let beginning = parts::beginning(&part).ok_or(Reject::Unproven)?;
+                        Ok(Opened::UnprovenBeacon(beginning.to_vec()))
+                    }
                     challenge => Ok(challenge),
                 }
             }
@@ -434,6 +441,7 @@ impl Envelope {
         now: Time,
     ) -> Result<Opened, Reject> {
         let cookie_key = self.cookie_key;
+        let is_beacon = self.channel == Channel::Beacon;
         let known = self.sender(sender, now)?;
         if known.incarnation == Some(incarnation) {
             if !known.is_new(counter) {
@@ -445,6 +453,9 @@ impl Envelope {
                 incarnation,
                 body,
             });
+        }
+        if is_beacon {
+            return Ok(Opened::UnprovenBeacon(body));
         }
         if known.challenged.is_some_and(|(challenged, at)| {
             challenged == incarnation && now.since(at) < CHALLENGE_INTERVAL

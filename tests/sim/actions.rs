@@ -51,7 +51,7 @@ impl World {
                 let local = self.local(index);
                 self.daemon_mut(index).order(vip, order, local);
             }
-            Output::SharesChanged { .. } => {}
+            Output::SharesChanged { .. } | Output::RosterChanged => {}
             Output::CountConnections { vip, reset } => {
                 let local = self.local(index);
                 let daemon = self.daemon_mut(index);
@@ -104,7 +104,7 @@ impl World {
                     self.check_backend_soon(index, backend.0 as usize);
                 }
             }
-            Output::MemberRemoved { member, .. } => self.forget_views(index, member),
+            Output::MemberRemoved { member } => self.forget_views(index, member),
             Output::Conflict { vip, by } => {
                 self.trace.note(now, || {
                     format!("n{} conflict with {by:?} over vip{}", index + 1, vip.0)

@@ -481,6 +481,10 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
             nodes - 1
         },
         small_cluster_peers: common.crowd,
+        named_nodes: (0..if common.one_seed { 1 } else { nodes })
+            .map(|seed| chinthe_core::NamedNode::SeedAddress(address(seed)))
+            .collect(),
+        disabled_backends: Vec::new(),
         vips: (0..common.vips).map(vip).collect(),
         services: services.into_iter().collect(),
         checks: if is_witness {

@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use chinthe_core::NamedNode;
+
 use super::endpoint::Endpoint;
 
 /// `[cluster]`
@@ -32,12 +34,17 @@ impl Cluster {
         self.witness.iter().any(|witness| witness == name)
     }
 
-    /// The addresses in `nodes`, and the addresses or names in `seeds`.
-    pub fn hosts(&self) -> impl Iterator<Item = String> {
-        self.nodes
-            .values()
-            .map(IpAddr::to_string)
-            .chain(self.seeds.iter().map(Endpoint::host))
+    /// The entries of `nodes`, and then those of `seeds`.
+    pub fn named_nodes(&self) -> impl Iterator<Item = NamedNode> {
+        let listed = self.nodes.iter().map(|(name, address)| NamedNode::Listed {
+            name: name.clone(),
+            address: *address,
+        });
+        let seeds = self.seeds.iter().map(|seed| match seed.known() {
+            Some(address) => NamedNode::SeedAddress(address.ip()),
+            None => NamedNode::SeedName(seed.host()),
+        });
+        listed.chain(seeds)
     }
 
     /// Whether the file shows that `ip` is an address of a node.

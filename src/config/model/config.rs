@@ -41,6 +41,8 @@ pub struct Config {
     pub services: Vec<Service>,
     /// Names of the services with `enabled = false`. The status shows them, nothing else uses them.
     pub disabled_services: Vec<String>,
+    /// The backends of the disabled services, each as the names of service and backend.
+    pub disabled_backends: Vec<(String, String)>,
     /// All options as text, for the digest and for the difference to another configuration.
     pub(crate) values: Values,
 }

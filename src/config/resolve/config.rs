@@ -28,6 +28,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         .map(|section| check(section, findings))
         .collect();
     let mut services = Vec::new();
+    let mut disabled_backends = Vec::new();
     let mut disabled_services = Vec::new();
     for section in file.sections(key::SERVICE) {
         // The mistakes of a disabled service are reported, too.
@@ -35,6 +36,9 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         if section.get(key::SERVICE_ENABLED) {
             services.push(service);
         } else {
+            for backend in service.backends {
+                disabled_backends.push((service.name.clone(), backend.name));
+            }
             disabled_services.push(service.name);
         }
     }
@@ -82,6 +86,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
         vips,
         services,
         disabled_services,
+        disabled_backends,
         values: values::collect(file),
     }
 }

@@ -344,6 +344,8 @@ mod tests {
                 witness: false,
                 expected_peers: 0,
                 small_cluster_peers: 10,
+                named_nodes: Vec::new(),
+                disabled_backends: Vec::new(),
                 vips: vec![VipSettings {
                     id: VIP,
                     name: "web".into(),

@@ -4,6 +4,7 @@ mod advertise;
 mod agenda;
 mod ideal_guard;
 pub mod notify;
+mod orphans;
 mod path_plan;
 mod receive;
 pub mod round;
@@ -22,18 +23,19 @@ pub use self::saved::SavedState;
 
 use self::advertise::Advertiser;
 use self::agenda::Agenda;
+use self::orphans::{ARRIVAL_DELAY, Orphans};
 use self::path_plan::PathPlan;
 use self::waiting_clients::WaitingClients;
 use crate::election::quorum::Quorum;
 use crate::election::{self, Election, Outbox};
 use crate::event::{Effects, Input, Output};
 use crate::guard::{GuardVip, Inherited, VipOrder};
-use crate::members::{Member, MemberState, Members};
+use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, LinkState, Mac, MemberId,
-    Message, Overrides, PathFailure, Placement, Reason, ServiceId, Settings, Time, Tracked,
-    VipAdvertisement, VipId, VipState, hash,
+    Message, OverrideTarget, Overrides, PathFailure, Placement, Reason, ServiceId, Settings, Stamp,
+    Time, Tracked, VipAdvertisement, VipId, VipState, hash,
 };
 use crate::node::{Context, NodeState};
 use crate::paths;
@@ -54,6 +56,7 @@ pub struct Core {
     removed_term: u32,
     /// When the overrides have to be applied: at once after a change, or when one of them expires.
     apply_overrides_at: Option<Time>,
+    orphans: Orphans,
     advertiser: Advertiser,
     outbox: Outbox,
     /// The members that get a unicast advertisement after the next decision, for example as the
@@ -84,6 +87,7 @@ impl Core {
                 .collect(),
             removed_term: 0,
             apply_overrides_at: None,
+            orphans: Orphans::default(),
             advertiser: Advertiser::new(node.timing.interval, now),
             outbox: Outbox::default(),
             awaiting_reply: BTreeSet::new(),
@@ -124,6 +128,7 @@ impl Core {
             self.needs_new_guard = true;
         }
         self.retire_votes();
+        self.orphans.find(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
         self.apply_overrides(now);
@@ -168,6 +173,22 @@ impl Core {
                 self.receive(from, address, incarnation, message, now - age, now);
             }
             Input::OtherVersion => node.record_other_version(now),
+            Input::Contact(address) => node.roster.record_contact(address, now),
+            Input::SeedResolved { host, addresses } => node.roster.record_lookup(&host, &addresses),
+            Input::Gossip {
+                member,
+                values,
+                wall_clock,
+            } => {
+                node.roster.record_admin_address(member, values.admin);
+                for (id, record) in values.absent_nodes {
+                    node.roster.record_report(id, record, wall_clock, now);
+                }
+                self.orphans
+                    .reported
+                    .insert(member, values.orphaned_overrides);
+            }
+            Input::Forget(member) => node.roster.forget(member),
             Input::GuardResigned { of, resignation } => {
                 self.receive_guard_resignation(of, resignation, now);
             }
@@ -257,6 +278,7 @@ impl Core {
             }
             Input::OwnAddress(address) => {
                 Arc::make_mut(&mut node.settings).address = address;
+                node.roster.mark_changed();
                 effects.publish_change();
             }
             Input::GuardIncarnation(guard) => {
@@ -453,6 +475,13 @@ impl Core {
         self.has_news = false;
         let previous = std::mem::replace(&mut self.decided_at, now);
         self.effects.wakes_all_vips |= self.node.next_change(previous).is_some_and(|at| now >= at);
+        if self.node.update_roster(now, &mut self.effects) {
+            self.orphans
+                .find(&self.node, &self.vips, now + ARRIVAL_DELAY);
+        }
+        for (target, entry) in self.orphans.find_ends(&self.node, now) {
+            self.record(Input::Override { target, entry }, now);
+        }
         self.apply_overrides(now);
         self.node.update(now, &mut self.effects);
         self.update_paths(now);
@@ -576,6 +605,8 @@ impl Core {
         if self.apply_overrides_at.is_none_or(|at| now < at) {
             return;
         }
+        self.orphans
+            .find(&self.node, &self.vips, now + ARRIVAL_DELAY);
         let NodeState {
             overrides,
             admin_state,
@@ -835,7 +866,12 @@ impl Core {
                 .is_some_and(|member| member.is_present(now))
     }
 
-    /// The other nodes.
+    /// The nodes that belong to the cluster, as of the last decision.
+    pub fn roster(&self) -> &Roster {
+        &self.node.roster
+    }
+
+    /// The latest advertisements of the other nodes.
     pub fn members(&self) -> &Members {
         &self.node.members
     }
@@ -941,6 +977,16 @@ impl Core {
     /// The operator overrides.
     pub fn overrides(&self) -> &Overrides {
         &self.node.overrides
+    }
+
+    /// Whether this node's file has the backend or VIP of an override, or its roster the node.
+    pub fn has_target(&self, target: &OverrideTarget) -> bool {
+        orphans::has_target(&self.node, &self.vips, target)
+    }
+
+    /// The stamps of the overrides in force whose target this node doesn't have.
+    pub fn orphaned_overrides(&self) -> BTreeSet<Stamp> {
+        self.orphans.stamps().collect()
     }
 
     /// A counter that increases whenever the plan of the path checks or the values in gossip may

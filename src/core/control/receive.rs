@@ -7,7 +7,7 @@ use super::Core;
 use super::advertise::may_beacon;
 use crate::election;
 use crate::event::{Claimant, Output};
-use crate::members::News;
+use crate::members::{Member, News, RESPONSIVE_INTERVALS};
 use crate::model::{
     Advertisement, BackendId, Grant, Incarnation, MemberId, Message, Resignation, ServiceId, Time,
     VipId, VipState, VoteRequest,
@@ -37,7 +37,10 @@ impl Core {
                     now,
                 );
             }
-            Message::Query => _ = self.awaiting_reply.insert(from),
+            Message::Query => {
+                self.node.roster.record_contact(address, now);
+                self.awaiting_reply.insert(from);
+            }
             Message::Resignation(resignation) => {
                 let message = Message::Acknowledgement(resignation.id);
                 self.effects.push(Output::Send { to: from, message });
@@ -77,6 +80,7 @@ impl Core {
         self.effects.advertise_now |= known.is_none();
         // The last decision may have counted this member as silent, so decide all VIPs again.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
+        self.contact_mentioned(&advertisement, now);
         let lost_services = self.services_lost_by(from, &advertisement);
         match self.node.members.record_advertisement(
             from,
@@ -107,6 +111,27 @@ impl Core {
         }
         if self.compare_vips(from, was_alive, is_returning, now) || is_returning {
             self.awaiting_reply.insert(from);
+        }
+    }
+
+    /// Contacts the nodes that another member has received lately. So nodes that start together find
+    /// each other within one round trip.
+    fn contact_mentioned(&mut self, advertisement: &Advertisement, now: Time) {
+        let NodeState {
+            members,
+            roster,
+            settings,
+            ..
+        } = &mut self.node;
+        for seen in &advertisement.last_seen {
+            let is_received =
+                |member: &Member| member.address() == seen.address && member.is_responsive(now);
+            if seen.age < advertisement.interval * RESPONSIVE_INTERVALS
+                && seen.member != settings.me
+                && !members.get(seen.member).is_some_and(is_received)
+            {
+                roster.record_contact(seen.address, now);
+            }
         }
     }
 

@@ -14,7 +14,7 @@ use super::Core;
 use crate::election::Election;
 use crate::election::quorum::{Quorum, SavedVotes};
 use crate::event::{Input, Output};
-use crate::members::Losses;
+use crate::members::{Losses, Roster};
 use crate::model::{MemberId, Settings, Time, VipId};
 use crate::node::Readiness;
 use crate::services::Services;
@@ -31,6 +31,7 @@ pub struct SavedState {
     removed_term: u32,
     fence_opened_at: Time,
     losses: BTreeMap<MemberId, Losses>,
+    roster: Roster,
     readiness: Readiness,
     votes: Option<SavedVotes>,
     services: Services,
@@ -61,6 +62,7 @@ impl Core {
             removed_term: self.removed_term,
             fence_opened_at: self.node.fence_closes_at - self.node.timing.fence(),
             losses: self.node.members.save_losses(),
+            roster: self.node.roster.clone(),
             readiness: self.node.readiness.clone(),
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
@@ -77,6 +79,8 @@ impl Core {
     /// has the same effect as in a reload.
     pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
         let mut state = state.clone();
+        self.node.roster = state.roster;
+        self.node.roster.reload(&self.node.settings);
         for (input, at) in inputs {
             self.record(input, at);
         }

@@ -1,5 +1,7 @@
 //! Reloads and new daemons, on a node without peers.
 
+mod roster;
+
 use std::net::{Ipv4Addr, SocketAddr};
 
 use super::*;
@@ -58,6 +60,8 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
         hang_timeout: Duration::from_millis(250),
         witness: false,
         small_cluster_peers: 10,
+        named_nodes: Vec::new(),
+        disabled_backends: Vec::new(),
         expected_peers: 0,
         vips: vec![VipSettings {
             id: VIP,

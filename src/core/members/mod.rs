@@ -1,4 +1,5 @@
-//! The other nodes of the cluster, as their advertisements show them.
+//! The latest advertisements of the other nodes. The [`Roster`] says which nodes belong to the
+//! cluster, and outlasts their advertisements.
 //!
 //! The state of a member follows from the time since its last advertisement, in units of the
 //! interval that it advertises:
@@ -8,7 +9,7 @@
 //!    Alive -----------------> Suspect ---------------> Dead --------------> removed
 //!
 //!    any state -- its guard resigns in its name ------> Dead
-//!    any state -- it advertises that it is leaving ---> Left ----> removed after 1 minute
+//!    any state -- it advertises that it is leaving ---> Left ----> removed after 5 seconds
 //! ```
 //!
 //! A member is dead after four intervals at the earliest. An election waits no longer than that for
@@ -19,6 +20,7 @@
 //! hangs or can't reach the network.
 
 mod loss;
+mod roster;
 mod state;
 mod views;
 
@@ -26,6 +28,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use self::roster::{Absence, Named, NodeRecord, Roster};
 pub use self::state::MemberState;
 pub use self::views::Views;
 
@@ -41,7 +44,7 @@ use crate::model::{
 const SUSPECT_HALF_INTERVALS: u32 = 3;
 /// A member that has been silent for this many intervals is not responsive: elections no longer
 /// wait for it.
-const RESPONSIVE_INTERVALS: u32 = 4;
+pub(crate) const RESPONSIVE_INTERVALS: u32 = 4;
 /// A member that was silent for this many intervals is treated as returning: it may not know yet
 /// that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
@@ -50,10 +53,10 @@ pub const BLOCKED_INTERVALS: u32 = 10;
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
 
-/// A member that has left is removed after this time.
-const LEFT_EXPIRY: Duration = Duration::from_secs(60);
-/// A dead member is removed after this time. That is longer than for one that has left, because it
-/// may come back.
+/// The advertisement of a member that has left is removed this long after it has fallen silent.
+const LEFT_EXPIRY: Duration = Duration::from_secs(5);
+/// The advertisement of a dead member is removed after this time. Until then the election considers
+/// that its kernel may still answer for a VIP.
 const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 
 /// A member, and what it advertises about one VIP.
@@ -322,18 +325,21 @@ impl Members {
         }
     }
 
-    /// Removes the members that left or died long ago, and returns them with their last addresses.
-    pub fn remove_expired(&mut self, now: Time) -> Vec<(MemberId, IpAddr)> {
-        let is_expired = |(_, member): &mut (MemberId, Member)| match member.state(now) {
+    /// Removes the advertisements that are too old, and those of nodes that the roster has lost.
+    /// Returns the ids of these members.
+    pub(crate) fn remove_expired(&mut self, roster: &Roster, now: Time) -> Vec<MemberId> {
+        let is_expired = |(id, member): &mut (MemberId, Member)| match member.state(now) {
             MemberState::Alive | MemberState::Suspect => false,
-            MemberState::Dead => now.since(member.last_seen_at) > DEAD_EXPIRY,
-            MemberState::Left => now.since(member.last_seen_at) > LEFT_EXPIRY,
+            MemberState::Dead => {
+                now.since(member.last_seen_at) > DEAD_EXPIRY
+                    || !roster.get(*id).is_some_and(NodeRecord::is_expected)
+            }
+            MemberState::Left => {
+                now.since(member.unresponsive_at) > LEFT_EXPIRY || roster.record(*id).is_none()
+            }
         };
-        let removed: Vec<_> = self
-            .list
-            .extract_if(.., is_expired)
-            .map(|(id, member)| (id, member.address))
-            .collect();
+        let removed = self.list.extract_if(.., is_expired);
+        let removed: Vec<_> = removed.map(|(id, _)| id).collect();
         if !removed.is_empty() {
             self.summarize_all();
         }

@@ -38,11 +38,14 @@ pub enum OverrideTarget {
 }
 
 impl OverrideTarget {
-    /// The name of the backend, in one service or in all.
-    fn backend(&self) -> Option<&str> {
-        match self {
-            Self::Backend { backend, .. } | Self::Everywhere { backend } => Some(backend),
-            Self::Node { .. } | Self::Vip { .. } => None,
+    /// Whether one of the targets is a backend in all services, and the other one a part of it.
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Backend { backend, .. }, Self::Everywhere { backend: name })
+            | (Self::Everywhere { backend: name }, Self::Backend { backend, .. }) => {
+                backend == name
+            }
+            _ => false,
         }
     }
 }
@@ -70,6 +73,14 @@ pub enum OverrideValue {
 }
 
 impl OverrideValue {
+    /// Whether the value only ends an earlier override.
+    pub const fn is_default(self) -> bool {
+        matches!(
+            self,
+            Self::State(AdminState::Ready) | Self::Weight(None) | Self::Holder(None)
+        )
+    }
+
     /// What the value changes.
     pub const fn kind(self) -> OverrideKind {
         match self {
@@ -143,6 +154,38 @@ pub struct Override {
     pub expires_at: Option<Time>,
 }
 
+impl Override {
+    /// The tombstone that ends this override. All nodes derive the same one, and it is earlier than
+    /// each later command of an operator.
+    pub(crate) fn end(self) -> Self {
+        let value = match self.value.kind() {
+            OverrideKind::State => OverrideValue::State(AdminState::Ready),
+            OverrideKind::Weight => OverrideValue::Weight(None),
+            OverrideKind::Holder => OverrideValue::Holder(None),
+        };
+        let stamp = Stamp {
+            milliseconds: self.stamp.milliseconds.saturating_add(1),
+            writer: Stamp::NO_WRITER,
+        };
+        Self {
+            value,
+            stamp,
+            expires_unix_ms: None,
+            expires_at: None,
+        }
+    }
+
+    /// Whether the entry is the tombstone of an override whose target has gone. No operator has set it.
+    pub fn is_tombstone(&self) -> bool {
+        self.stamp.writer == Stamp::NO_WRITER && self.value.is_default()
+    }
+}
+
+impl Stamp {
+    /// The lowest id, which loses each tie.
+    const NO_WRITER: MemberId = MemberId(0);
+}
+
 /// The table of operator overrides, such as drains and moves, has no room for another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OverridesFull;
@@ -169,13 +212,7 @@ impl Overrides {
     /// All nodes remove the same one.
     fn make_room(&mut self, stamp: Stamp) -> Result<(), OverridesFull> {
         let is_over = |entry: &Override| {
-            let is_default = matches!(
-                entry.value,
-                OverrideValue::State(AdminState::Ready)
-                    | OverrideValue::Weight(None)
-                    | OverrideValue::Holder(None)
-            );
-            is_default
+            entry.value.is_default()
                 || entry
                     .expires_unix_ms
                     .is_some_and(|at| at <= stamp.milliseconds)
@@ -185,11 +222,7 @@ impl Overrides {
         // to stay.
         let hides_another = |target: &OverrideTarget, entry: &Override| {
             self.entries.iter().any(|((other, kind), earlier)| {
-                *kind == entry.value.kind()
-                    && earlier.stamp < entry.stamp
-                    && target
-                        .backend()
-                        .is_some_and(|backend| other.backend() == Some(backend))
+                *kind == entry.value.kind() && earlier.stamp < entry.stamp && target.overlaps(other)
             })
         };
         let removable = self.entries.iter().filter(|((target, _), entry)| {

@@ -32,6 +32,8 @@ pub struct Settings {
     pub hang_timeout: Duration,
     /// This node votes but never holds a VIP.
     pub witness: bool,
+    /// The entries of `[cluster.nodes]`, and then those of `seeds`.
+    pub named_nodes: Vec<NamedNode>,
     /// How many other nodes the configuration names. A starting node stops waiting for members once
     /// it has received that many.
     pub expected_peers: usize,
@@ -42,8 +44,42 @@ pub struct Settings {
     pub vips: Vec<VipSettings>,
     /// The services, in the file's order.
     pub services: Vec<ServiceSettings>,
+    /// The backends of the services with `enabled = false`, and on a witness all backends, each as the
+    /// names of service and backend. They keep their overrides.
+    pub disabled_backends: Vec<(String, String)>,
     /// The checks, in the file's order.
     pub checks: Vec<CheckSettings>,
+}
+
+/// How the configuration names a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NamedNode {
+    /// An entry of `[cluster.nodes]`.
+    Listed {
+        /// The node's name.
+        name: String,
+        /// The node's address.
+        address: IpAddr,
+    },
+    /// An address in `seeds`.
+    SeedAddress(IpAddr),
+    /// A host name in `seeds`. It can resolve to several nodes.
+    SeedName(String),
+}
+
+impl NamedNode {
+    /// The address in the file; `None` for a host name.
+    pub fn address(&self) -> Option<IpAddr> {
+        match self {
+            Self::Listed { address, .. } | Self::SeedAddress(address) => Some(*address),
+            Self::SeedName(_) => None,
+        }
+    }
+
+    /// Whether this entry is the seed with the host name `host`.
+    pub fn is_seed_name(&self, host: &str) -> bool {
+        matches!(self, Self::SeedName(name) if name == host)
+    }
 }
 
 /// The advertisement interval of a node without VIPs.

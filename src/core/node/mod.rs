@@ -13,7 +13,7 @@ use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
 use crate::election::quorum::Quorum;
 use crate::event::{Effects, Output};
-use crate::members::{Member, Members};
+use crate::members::{Member, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time, VipSettings,
@@ -58,6 +58,7 @@ pub(crate) struct NodeState {
     pub(crate) timing: Timing,
     pub(crate) vip_count: usize,
     pub(crate) started_at: Time,
+    pub(crate) roster: Roster,
     pub(crate) members: Members,
     /// The state of the majority vote; `None` with `quorum = "none"`.
     pub(crate) quorum: Option<Quorum>,
@@ -99,6 +100,7 @@ impl NodeState {
             timing,
             vip_count: vips.len(),
             started_at: now,
+            roster: Roster::new(&settings, now),
             members: Members::default(),
             quorum: settings
                 .voters
@@ -134,6 +136,7 @@ impl NodeState {
         if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
             quorum.reload(voters, timing, now);
         }
+        self.roster.reload(&settings);
         self.services.reload(&settings);
         self.readiness.reload(settings.expected_peers, timing);
         self.vip_count = settings.vips.len();
@@ -143,7 +146,27 @@ impl NodeState {
         vips
     }
 
-    /// Continues slow starts, removes expired members, and updates the readiness.
+    /// Updates the roster, and removes expired members. Returns whether the roster has changed.
+    pub(crate) fn update_roster(&mut self, now: Time, effects: &mut Effects) -> bool {
+        let recipients = self.roster.recipients().len();
+        let has_changed = self.roster.update(&self.members, &self.settings, now);
+        // A new recipient gets this node's state at once.
+        effects.advertise_now |= self.roster.recipients().len() > recipients;
+        for member in self.members.remove_expired(&self.roster, now) {
+            for service in &mut self.services.list {
+                service.remove_views(member);
+            }
+            self.roster.mark_changed();
+            effects.push(Output::MemberRemoved { member });
+            effects.wakes_all_vips = true;
+        }
+        if has_changed {
+            effects.push(Output::RosterChanged);
+        }
+        has_changed
+    }
+
+    /// Continues slow starts, and updates the readiness.
     pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
         let Self {
             members,
@@ -152,14 +175,6 @@ impl NodeState {
             ..
         } = self;
         services.update(now, effects);
-        for (member, address) in members.remove_expired(now) {
-            services
-                .list
-                .iter_mut()
-                .for_each(|service| service.remove_views(member));
-            effects.push(Output::MemberRemoved { member, address });
-            effects.wakes_all_vips = true;
-        }
         transfers.update(members, now);
         let facts = ReadinessFacts {
             listening: services.are_listening(),

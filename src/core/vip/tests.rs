@@ -79,6 +79,8 @@ impl TestNode {
             witness: false,
             expected_peers: 1,
             small_cluster_peers: 10,
+            named_nodes: Vec::new(),
+            disabled_backends: Vec::new(),
             vips: vec![vip],
             services: Vec::new(),
             checks: Vec::new(),

@@ -9,9 +9,11 @@ use tokio::sync::{oneshot, watch};
 
 use crate::background::ReloadRequests;
 use crate::background::inbox::{InboxSender, Notification};
+use crate::cluster::roster::scrape_targets;
 use crate::report::observer::Observer;
 use crate::report::snapshot::overrides;
 use crate::upgrade::{Requester, StartReason, read_list};
+use chinthe_config::ErrorReport;
 use chinthe_core::Core;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
@@ -115,7 +117,7 @@ impl Daemon for AdminDaemon {
     fn scrape_targets(&self) -> BTreeMap<String, String> {
         self.observer
             .snapshot()
-            .map(|latest| latest.cluster.scrape_targets(&latest.node))
+            .map(|latest| scrape_targets(latest.core.roster(), &latest.node))
             .unwrap_or_default()
     }
 
@@ -187,6 +189,14 @@ impl Daemon for AdminDaemon {
         .emit();
         self.driver
             .ask(|answer| Notification::Adopt(request, answer))
+    }
+
+    fn forget(&self, node: String, operator: String) -> oneshot::Receiver<Result<(), ErrorReport>> {
+        self.driver.ask(|answer| Notification::Forget {
+            node,
+            operator,
+            answer,
+        })
     }
 
     fn dropped_events(&self) -> u64 {

@@ -98,7 +98,7 @@ impl<'a> ClusterReload<'a> {
     pub(crate) async fn run(&self, by: String, without: &[String]) -> ReloadResult {
         let id = u64::from_ne_bytes(random());
         let (mut own, expected) = self.check_all(id, without).await.inspect_err(|refused| {
-            self.publish(gossip_keys::reload_request(None));
+            self.withdraw_request();
             Event::ConfigReloadFailed {
                 error: refused.first_message(),
                 by: &by,
@@ -111,7 +111,6 @@ impl<'a> ClusterReload<'a> {
             .send(Notification::AcceptSecrets(std::mem::take(
                 &mut own.secrets,
             )));
-        // The apply request stays in gossip afterwards, for nodes that receive it late.
         let mut applied = self
             .collect(
                 StepRequest {
@@ -121,6 +120,10 @@ impl<'a> ClusterReload<'a> {
                 expected.keys(),
             )
             .await?;
+        // Without all answers the request stays in gossip, for nodes that receive it late.
+        if applied.values().all(Result::is_ok) {
+            self.withdraw_request();
+        }
         for (name, outcome) in &mut applied {
             if outcome
                 .as_ref()
@@ -163,7 +166,9 @@ impl<'a> ClusterReload<'a> {
         without: &[String],
     ) -> Result<(CheckedFiles, BTreeMap<String, String>), ErrorReport> {
         let own = self.check().await;
-        let mut members = self.view().await?.members;
+        let View {
+            mut members, names, ..
+        } = self.view().await?;
         let request = StepRequest {
             id,
             step: ReloadStep::Check,
@@ -179,7 +184,9 @@ impl<'a> ClusterReload<'a> {
         }
         let own = own?;
         let is_known = |name: &&String| {
-            members.contains_key(*name) || own.config.cluster.nodes.contains_key(*name)
+            members.contains_key(*name)
+                || names.contains(*name)
+                || own.config.cluster.nodes.contains_key(*name)
         };
         if let Some(name) = without.iter().find(|name| !is_known(name)) {
             let message = format!("`--without`: no other node is called `{name}`");
@@ -218,13 +225,23 @@ impl<'a> ClusterReload<'a> {
                 ));
             } else if member.is_dead && outcome.is_err() {
                 dead.push(&**name);
+                hints.push(if member.entries.is_empty() {
+                    format!("if `{name}` is gone for good, run `chinthe forget {name}`")
+                } else {
+                    format!(
+                        "if `{name}` is gone for good, remove it from `[cluster.nodes]` and `seeds`"
+                    )
+                });
             }
         }
         if !dead.is_empty() {
-            hints.push(format!(
-                "`chinthe reload --cluster --without {}` reloads the others; remove a node that is dead for good from `[cluster.nodes]` and `seeds`",
-                dead.join(",")
-            ));
+            hints.insert(
+                1,
+                format!(
+                    "`chinthe reload --cluster --without {}` reloads the others",
+                    dead.join(",")
+                ),
+            );
         }
         if let [_] = hints[..] {
             hints.push(
@@ -286,18 +303,22 @@ impl<'a> ClusterReload<'a> {
     }
 
     async fn answer(&self, mut requests: watch::Receiver<Requests>) {
-        let mut answered = Requests::new();
+        let mut answers: BTreeMap<String, Answer> = BTreeMap::new();
         let mut stored: BTreeMap<u64, CheckedFiles> = BTreeMap::new();
         while requests.changed().await.is_ok() {
             let current = requests.borrow_and_update().clone();
             stored.retain(|id, _| current.values().any(|request| request.id == *id));
-            for name in answered.keys().filter(|name| !current.contains_key(*name)) {
-                self.publish(gossip_keys::reload_answer(name, None));
+            if answers.keys().any(|name| !current.contains_key(name)) {
+                answers.retain(|name, _| current.contains_key(name));
+                self.publish_answers(&answers);
             }
-            for (name, &request) in current
-                .iter()
-                .filter(|(name, request)| answered.get(*name) != Some(request))
-            {
+            for (name, request) in current {
+                if answers
+                    .get(&name)
+                    .is_some_and(|answer| answer.request == request)
+                {
+                    continue;
+                }
                 let outcome = match (request.step, stored.remove(&request.id)) {
                     (ReloadStep::Check, _) => self
                         .check()
@@ -315,20 +336,18 @@ impl<'a> ClusterReload<'a> {
                 let admin_listeners = stored
                     .get(&request.id)
                     .map(|checked| admin_listeners_digest(&checked.config));
-                self.publish(gossip_keys::reload_answer(
-                    name,
-                    Some(Answer {
-                        request,
-                        outcome,
-                        admin_listeners,
-                        secret_ids: stored
-                            .get(&request.id)
-                            .map(CheckedFiles::secret_ids)
-                            .unwrap_or_default(),
-                    }),
-                ));
+                let answer = Answer {
+                    request,
+                    outcome,
+                    admin_listeners,
+                    secret_ids: stored
+                        .get(&request.id)
+                        .map(CheckedFiles::secret_ids)
+                        .unwrap_or_default(),
+                };
+                answers.insert(name, answer);
+                self.publish_answers(&answers);
             }
-            answered = current;
         }
     }
 
@@ -368,6 +387,19 @@ impl<'a> ClusterReload<'a> {
         result.await.map_err(|_| no_answer())?
     }
 
+    fn withdraw_request(&self) {
+        let values = vec![
+            gossip_keys::reload_request(None),
+            gossip_keys::left_out_nodes(&[]),
+        ];
+        self.reloads.inbox.send(Notification::Publish(values));
+    }
+
+    fn publish_answers(&self, answers: &BTreeMap<String, Answer>) {
+        let values = gossip_keys::reload_answers(answers.clone());
+        self.reloads.inbox.send(Notification::Publish(values));
+    }
+
     fn publish(&self, value: (String, String)) {
         self.reloads.inbox.send(Notification::Publish(vec![value]));
     }
@@ -384,11 +416,8 @@ impl<'a> ClusterReload<'a> {
 /// Whether the running configuration lists a member and `new` doesn't. A node that gets another
 /// address counts as removed.
 fn is_removed_by(new: &Config, member: &Member) -> bool {
-    !member.hosts.is_empty()
-        && new
-            .cluster
-            .hosts()
-            .all(|host| !member.hosts.contains(&host))
+    let mut new_entries = new.cluster.named_nodes();
+    !member.entries.is_empty() && new_entries.all(|entry| !member.entries.contains(&entry))
 }
 
 /// Returns the configuration digest of each node or, if any node has failed, a report with all

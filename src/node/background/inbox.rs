@@ -74,6 +74,12 @@ pub(crate) enum Notification {
     AcceptSecrets(Vec<chinthe_config::Secret>),
     /// A reload of the cluster needs the members and their answers.
     ViewCluster(oneshot::Sender<View>),
+    /// An operator removes a dead node from the roster.
+    Forget {
+        node: String,
+        operator: String,
+        answer: oneshot::Sender<Result<(), ErrorReport>>,
+    },
     /// An operator moves a VIP from keepalived, or back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
     /// `chinthe connections` asks for the connections that old daemons still relay after an

@@ -9,12 +9,13 @@
 //! | `h` | health views: one letter for each backend; the services in the order of their ids |
 //! | `num` | the number in the file of each check, if it has one |
 //! | `sec` | the ids of the accepted secrets |
-//! | `off` | the nodes that have stopped cleanly |
+//! | `off/N` | the roster's records of absent nodes |
+//! | `orph` | the stamps of the overrides whose target this node doesn't have |
 //! | `t0` | when the cluster started |
 //! | `pb/N` | a [`Problem`] that only this node may see |
 //! | `rl` | this node's request in a reload of all nodes |
 //! | `out` | the nodes that this request leaves out |
-//! | `rl/NAME` | its answer to the request of another node |
+//! | `rl/N` | its answer to the request of another node, with that node's name |
 //! | `work/N` | the id of each service and backend that has connections, with the open ones and their total |
 //! | `adm/N` | an operator override, with its target |
 //!
@@ -32,10 +33,10 @@ use strum::VariantArray;
 
 use crate::cluster::reload_messages::{Answer, StepRequest};
 use crate::setup::Node;
-use chinthe_config::Config;
+use chinthe_config::{Config, MAX_NODES, is_name};
 use chinthe_core::{
-    CheckId, CheckResult, Core, Member, MemberId, Override, OverrideTarget, OverrideValue, Service,
-    Time, Verdict,
+    CheckId, CheckResult, Core, Member, MemberGossip, MemberId, NodeRecord, Override,
+    OverrideTarget, OverrideValue, Service, Time, Verdict,
 };
 use chinthe_peers::gossip::STATE;
 use chinthe_report::admin::{parse_backend, parse_node, parse_vip, target_text};
@@ -47,13 +48,20 @@ const CHECKS: &str = "chk";
 const HEALTH: &str = "h";
 const NUMBERS: &str = "num";
 const SECRETS: &str = "sec";
-const STOPPED: &str = "off";
+const ABSENT: &str = "off/";
+const ORPHANED: &str = "orph";
+const RELOAD_ANSWER: &str = "rl/";
 const CLUSTER_START: &str = "t0";
 const LEFT_OUT: &str = "out";
 const RELOAD: &str = "rl";
 const OVERRIDE: &str = "adm/";
 const PROBLEM: &str = "pb/";
-pub(crate) const ADMIN_ADDRESS: &str = "addr";
+const ADMIN_ADDRESS: &str = "addr";
+
+/// The records of absent nodes in one value, and the number of these values. That is enough for 64
+/// nodes that the file names and 64 others.
+const RECORDS_PER_SLOT: usize = 24;
+const RECORD_SLOTS: usize = 6;
 
 /// A node publishes no more problems than this, the most urgent ones.
 const MAX_PROBLEMS: usize = 10;
@@ -108,7 +116,15 @@ pub(crate) fn node_values(
         (STATE.to_owned(), "up".to_owned()),
         (DIGEST.to_owned(), digest.to_owned()),
     ]);
-    values.extend(admin.map(|address| (ADMIN_ADDRESS.to_owned(), address.to_string())));
+    let admin = admin.map(|address| address.to_string());
+    values.insert(ADMIN_ADDRESS.to_owned(), admin.unwrap_or_default());
+    values.insert(ORPHANED.to_owned(), write(&core.orphaned_overrides()));
+    let absent = Vec::from_iter(core.roster().absent());
+    values.extend(write_slots(
+        ABSENT,
+        RECORD_SLOTS,
+        absent.chunks(RECORDS_PER_SLOT),
+    ));
     if !config.checks.is_empty() {
         let results = config
             .checks
@@ -238,7 +254,12 @@ pub(crate) fn reload_request(request: Option<StepRequest>) -> (String, String) {
 /// The gossip value with the nodes that the next reload request leaves out (`--without`). It
 /// arrives before that request, because gossip delivers a node's values in order.
 pub(crate) fn left_out_nodes(names: &[String]) -> (String, String) {
-    (LEFT_OUT.to_owned(), write(&names))
+    let value = if names.is_empty() {
+        String::new()
+    } else {
+        write(&names)
+    };
+    (LEFT_OUT.to_owned(), value)
 }
 
 /// The reload request in another node's gossip values, unless that request leaves `node` out.
@@ -250,24 +271,22 @@ pub(crate) fn parse_reload_request(
     read(values, RELOAD).filter(|_| left_out.iter().all(|name| name != node))
 }
 
-/// The gossip key and value of this node's answer to a reload request from `node`. A long error is
-/// truncated.
-pub(crate) fn reload_answer(node: &str, mut answer: Option<Answer>) -> (String, String) {
-    if let Some(Answer {
-        outcome: Err(error),
-        ..
-    }) = &mut answer
-    {
-        *error = shorten(error);
+/// The gossip keys and values of this node's answers to reload requests, by the name of the node that
+/// has asked. A long error is truncated.
+pub(crate) fn reload_answers(mut answers: BTreeMap<String, Answer>) -> Vec<(String, String)> {
+    for answer in answers.values_mut() {
+        if let Err(error) = &mut answer.outcome {
+            *error = shorten(error);
+        }
     }
-    (
-        format!("{RELOAD}/{node}"),
-        answer.as_ref().map(write).unwrap_or_default(),
-    )
+    write_slots(RELOAD_ANSWER, MAX_NODES, answers).collect()
 }
 
 pub(crate) fn parse_reload_answer(values: &BTreeMap<String, String>, node: &str) -> Option<Answer> {
-    read(values, &format!("{RELOAD}/{node}"))
+    let mut answers = read_slots::<(String, Answer)>(values, RELOAD_ANSWER);
+    answers
+        .find(|(name, _)| name == node)
+        .map(|(_, answer)| answer)
 }
 
 /// Whether a member runs with the configuration of `digest`.
@@ -378,7 +397,11 @@ pub fn fuzz_gossip_values(text: &str, config: &Config) {
         overrides(&values, clocks).count(),
         health_views(&values, config, ""),
     );
-    let _ = (problems(&values), check_results(&values, config, ""));
+    let _ = (
+        member_gossip(&values),
+        problems(&values),
+        check_results(&values, config, ""),
+    );
 }
 
 fn letter(verdict: Verdict) -> char {
@@ -396,19 +419,20 @@ fn verdict(letter: char) -> Option<Verdict> {
         .find(|verdict| self::letter(*verdict) == letter)
 }
 
-/// The gossip key and value for the nodes that have stopped cleanly, by address.
-pub(crate) fn stopped_value(nodes: &BTreeMap<std::net::IpAddr, String>) -> (String, String) {
-    let value = if nodes.is_empty() {
-        String::new()
-    } else {
-        write(nodes)
-    };
-    (STOPPED.into(), value)
-}
-
-/// The nodes that another one has published with [`stopped_value`].
-pub(crate) fn stopped(values: &BTreeMap<String, String>) -> BTreeMap<std::net::IpAddr, String> {
-    read(values, STOPPED).unwrap_or_default()
+/// The values of a member that the core needs for the roster and for the end of overrides.
+pub(crate) fn member_gossip(values: &BTreeMap<String, String>) -> MemberGossip {
+    let admin = values
+        .get(ADMIN_ADDRESS)
+        .and_then(|text| text.parse::<SocketAddr>().ok());
+    let records = read_slots::<Vec<NodeRecord>>(values, ABSENT).flatten();
+    let valid = records.filter(|record| is_name(&record.name));
+    MemberGossip {
+        admin: admin.filter(|address| address.port() != 0),
+        absent_nodes: valid
+            .map(|record| (member_id(&record.name), record))
+            .collect(),
+        orphaned_overrides: read(values, ORPHANED).unwrap_or_default(),
+    }
 }
 
 pub(crate) fn secret_value(ids: &[u32]) -> (String, String) {
@@ -568,7 +592,7 @@ mod tests {
         };
         let values = BTreeMap::from([
             reload_request(Some(request)),
-            reload_answer("ha1", Some(answer)),
+            reload_answers([("ha1".to_owned(), answer)].into()).remove(0),
         ]);
         assert!(
             values

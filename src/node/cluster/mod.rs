@@ -3,8 +3,7 @@
 
 pub(crate) mod adoption;
 pub(crate) mod connections;
-pub(crate) mod expected_nodes;
 pub(crate) mod gossip_keys;
 pub(crate) mod reload_messages;
-pub(crate) mod scrape_targets;
+pub(crate) mod roster;
 pub(crate) mod state;

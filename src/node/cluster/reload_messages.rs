@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use chinthe_core::NamedNode;
+
 /// One step of a cluster reload, which the operator's node requests from all others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StepRequest {
@@ -45,13 +47,15 @@ pub(crate) struct View {
     /// The other members that have not left and were not removed, by name. Missing nodes of the
     /// configuration count as dead.
     pub(crate) members: BTreeMap<String, Member>,
+    /// All names in the roster, also those of stopped nodes.
+    pub(crate) names: Vec<String>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) is_dead: bool,
-    /// The addresses and names by which the running configuration lists the member.
-    pub(crate) hosts: Vec<String>,
+    /// The entries by which the running configuration names the member.
+    pub(crate) entries: Vec<NamedNode>,
     pub(crate) has_same_config: bool,
     /// The member's answer to the latest request of this node.
     pub(crate) answer: Option<Answer>,

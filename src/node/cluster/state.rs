@@ -5,16 +5,14 @@
 //! requests, addresses. No takeover depends on it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use crate::cluster::connections::{self, Connections};
-use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::gossip_keys::{self, Clocks};
 use crate::cluster::reload_messages::{Member, Requests, View};
-use crate::cluster::scrape_targets::{ScrapeTargets, own_address};
+use crate::cluster::roster;
 use crate::setup::Node;
-use chinthe_core::{CheckId, CheckResult, Core, Input, MemberId, MemberState, Time, Verdict};
+use chinthe_core::{CheckId, CheckResult, Core, Input, MemberId, Time, Verdict};
 use chinthe_peers::gossip::{Directory, Entry, STATE};
 use chinthe_report::status::Problem;
 use chinthe_wire::member_id;
@@ -33,8 +31,6 @@ pub(crate) struct ClusterState {
     /// Each node publishes the earliest time that it knows, so all have the same one.
     pub(crate) started: u64,
     is_synced: bool,
-    scrape_targets: ScrapeTargets,
-    pub(crate) expected_nodes: ExpectedNodes,
 }
 
 /// What the status shows of the other members' values.
@@ -45,8 +41,6 @@ pub(crate) struct MemberValues {
     pub(crate) secret_ids: BTreeMap<String, Vec<u32>>,
     /// The problems that each member sees, by the member's name.
     problems: BTreeMap<String, Vec<Problem>>,
-    /// The nodes that have stopped according to any member, by address.
-    stopped: BTreeMap<IpAddr, String>,
 }
 
 /// Each other member's results of the checks. Members with another
@@ -57,10 +51,6 @@ pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) inputs: Vec<Input>,
-    /// Addresses of live members.
-    pub(crate) live: Vec<SocketAddr>,
-    /// Addresses of members that have left.
-    pub(crate) left: Vec<IpAddr>,
     pub(crate) reload_requests: Requests,
 }
 
@@ -73,53 +63,27 @@ impl ClusterState {
         }
     }
 
-    /// Updates the expected nodes. A node that has started later learns from the others which ones have
-    /// stopped. Returns whether these have changed.
-    pub(crate) fn update_expected_nodes(&mut self, core: &Core, node: &Node, now: Time) -> bool {
-        let expected = &mut self.expected_nodes;
-        let before = expected.stopped.clone();
-        expected.stopped.extend(self.others.stopped.clone());
-        expected.stopped.retain(|address, name| {
-            *name != node.identity.name && *address != node.identity.address
-        });
-        expected.update(core, &node.config, now);
-        expected.stopped != before
-    }
-
-    /// The address of each node's admin server as text, by name. This node always stays listed.
-    pub(crate) fn scrape_targets(&self, node: &Node) -> BTreeMap<String, String> {
-        let mut targets = self
-            .scrape_targets
-            .addresses(|address| self.expected_nodes.edits.is_removed(address));
-        targets.extend(
-            own_address(node).map(|address| (node.identity.name.clone(), address.to_string())),
-        );
-        targets
-    }
-
     /// Stores what the other members have published by gossip, such as health verdicts and operator
-    /// overrides. Returns the inputs for the core, and the members that have come or left.
-    pub(crate) fn update(
+    /// overrides.
+    pub(crate) fn set_directory(&mut self, directory: Directory) {
+        self.directory = Arc::new(directory);
+    }
+
+    /// Makes all health views count as new, because the core drops them in a reload.
+    pub(crate) fn reload(&mut self) {
+        self.health_views.clear();
+    }
+
+    /// Evaluates the stored gossip values, after a change of them, of the file or of the roster.
+    /// `is_present` tells whether a member runs.
+    pub(crate) fn evaluate(
         &mut self,
-        directory: Directory,
         node: &Node,
+        is_present: impl Fn(MemberId) -> bool,
         clocks: Clocks<'_>,
     ) -> Changes {
-        self.directory = Arc::new(directory);
-        self.apply_directory(node, clocks)
-    }
-
-    /// Evaluates the stored gossip values again after a reload. The core has dropped all health
-    /// views, and other members may have the same configuration as this node now.
-    pub(crate) fn reload(&mut self, node: &Node, clocks: Clocks<'_>) -> Changes {
-        self.health_views.clear();
-        self.apply_directory(node, clocks)
-    }
-
-    fn apply_directory(&mut self, node: &Node, clocks: Clocks<'_>) -> Changes {
         let Node { config, digest, .. } = node;
         let directory = Arc::clone(&self.directory);
-        self.scrape_targets.update(&directory, clocks.now);
         let mut changes = Changes::default();
         let mut others = MemberValues::default();
         for (name, entry) in &directory.members {
@@ -134,17 +98,12 @@ impl ClusterState {
                 self.started = self.started.min(started);
             }
             if entry.has_left() {
-                changes.left.push(entry.address.ip());
                 continue;
             }
             let results = gossip_keys::check_results(&entry.values, config, digest);
             others
                 .check_results
                 .extend(results.map(|results| (member, results)));
-            if entry.live {
-                changes.live.push(entry.address);
-                others.stopped.extend(gossip_keys::stopped(&entry.values));
-            }
             others
                 .problems
                 .insert(name.clone(), gossip_keys::problems(&entry.values));
@@ -155,18 +114,21 @@ impl ClusterState {
             changes
                 .reload_requests
                 .extend(request.map(|request| (name.clone(), request)));
-            changes
-                .inputs
-                .extend(self.update_health_views(member, entry, node));
+            if is_present(member) {
+                changes
+                    .inputs
+                    .extend(self.update_health_views(member, entry, node));
+            }
+            // A new daemon's entry is empty until its values have arrived.
+            if is_present(member) && entry.values.contains_key(STATE) {
+                changes.inputs.push(Input::Gossip {
+                    member,
+                    values: gossip_keys::member_gossip(&entry.values),
+                    wall_clock: clocks.wall,
+                });
+            }
         }
         self.others = others;
-        let present: BTreeSet<MemberId> = directory
-            .members
-            .keys()
-            .map(|name| member_id(name))
-            .collect();
-        self.health_views
-            .retain(|member, _| present.contains(member));
         changes
     }
 
@@ -226,47 +188,42 @@ impl ClusterState {
     }
 
     /// The members with their answers to a reload of the cluster.
-    pub(crate) fn reload_view(&self, core: &Core, node: &Node, now: Time) -> View {
-        let expected = &self.expected_nodes;
-        let members = core.members().iter().filter(|(_, member)| {
-            member.state(now) != MemberState::Left && !expected.edits.is_removed(member.address())
-        });
-        let members = members.map(|(_, member)| {
+    pub(crate) fn reload_view(&self, core: &Core, node: &Node) -> View {
+        let roster = core.roster();
+        let records = roster.expected().filter(|record| !record.has_stopped());
+        let members = records.map(|record| {
             let values = self
                 .directory
                 .members
-                .get(member.name())
+                .get(&record.name)
                 .map(|entry| &entry.values);
             let view = Member {
-                is_dead: member.state(now) == MemberState::Dead,
-                hosts: expected.hosts_of(&member.address().to_string(), &node.config),
+                is_dead: record.is_dead(),
+                entries: roster
+                    .entries_of(record)
+                    .map(|named| named.node.clone())
+                    .collect(),
                 has_same_config: values
                     .is_none_or(|values| gossip_keys::has_digest(values, &node.digest)),
                 answer: values.and_then(|values| {
                     gossip_keys::parse_reload_answer(values, &node.identity.name)
                 }),
             };
-            (member.name().to_owned(), view)
+            (record.name.clone(), view)
         });
-        let missing = expected
-            .missing(core, &node.config, &node.identity)
-            .into_iter()
-            .map(|peer| {
-                let hosts =
-                    expected.hosts_of(peer.address.as_ref().unwrap_or(&peer.name), &node.config);
-                (
-                    peer.name,
-                    Member {
-                        is_dead: true,
-                        hosts,
-                        has_same_config: true,
-                        answer: None,
-                    },
-                )
-            });
+        let missing = roster.missing().map(|named| {
+            let view = Member {
+                is_dead: true,
+                entries: vec![named.node.clone()],
+                has_same_config: true,
+                answer: None,
+            };
+            (roster::peer(named).name, view)
+        });
         View {
             digest: node.digest.clone(),
             members: members.chain(missing).collect(),
+            names: roster.names().map(str::to_owned).collect(),
         }
     }
 
@@ -328,27 +285,6 @@ mod tests {
     }
 
     #[test]
-    fn this_node_stays_a_scrape_target_while_other_nodes_can_reach_it() {
-        let (mut config, identity, _) = example::node();
-        config.admin.listen = "192.0.2.1:7781".parse().ok();
-        config.admin.node_port = None;
-        let mut state = ClusterState::default();
-        let mut node = Node {
-            config: config.into(),
-            identity,
-            digest: DIGEST.into(),
-        };
-        let now = Time::ZERO + std::time::Duration::from_secs(25 * 3600);
-        state.update(Directory::default(), &node, Clocks { now, ..CLOCKS });
-        assert_eq!(
-            state.scrape_targets(&node),
-            [("ha1".into(), "192.0.2.1:7781".into())].into()
-        );
-        Arc::make_mut(&mut node.config).admin.listen = None;
-        assert_eq!(state.scrape_targets(&node), [].into());
-    }
-
-    #[test]
     fn health_views_are_valid_only_for_the_same_configuration() {
         let (config, identity, core) = example::node();
         let mut state = ClusterState::default();
@@ -373,24 +309,24 @@ mod tests {
             }
         };
         let values = [(key.as_str(), up.as_str())];
-        let mut update = |digest: &str| {
-            state
-                .update(
-                    directory(&values),
-                    &Node {
-                        digest: digest.into(),
-                        ..node.clone()
-                    },
-                    CLOCKS,
-                )
-                .inputs
+        state.set_directory(directory(&values));
+        let evaluate = |state: &mut ClusterState, digest: &str| {
+            let node = Node {
+                digest: digest.into(),
+                ..node.clone()
+            };
+            let mut inputs = state.evaluate(&node, |_| true, CLOCKS).inputs;
+            inputs.retain(|input| matches!(input, Input::HealthViews { .. }));
+            inputs
         };
+        let mut update = |digest| evaluate(&mut state, digest);
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
         assert_eq!(update(DIGEST), [], "nothing has changed");
         assert_eq!(update("another"), [view(Verdict::Unknown)]);
         assert_eq!(update(DIGEST), [view(Verdict::Up)]);
+        state.reload();
         assert_eq!(
-            state.reload(&node, CLOCKS).inputs,
+            evaluate(&mut state, DIGEST),
             [view(Verdict::Up)],
             "the core has dropped the views"
         );

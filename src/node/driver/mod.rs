@@ -30,6 +30,7 @@ use self::upgrade::Inheritance;
 use crate::background::inbox::{DriverInbox, Notification};
 use crate::background::reload::{Checked, Method};
 use crate::cluster::adoption::Adoption;
+use crate::cluster::roster;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::{Reporter, snapshot};
 use crate::services::{Services, paths};
@@ -55,6 +56,7 @@ use chinthe_report::admin::{
     OverrideRefused, OverrideRequest, OverrideResult, ReloadResult, Reloaded, target_text,
 };
 use chinthe_report::telemetry::{Event, milliseconds};
+use chinthe_wire::member_id;
 use chinthe_wire::seal::Channel;
 
 /// The number of packets from the guard that are handled before the loop turns to its other inputs.
@@ -120,6 +122,8 @@ impl Driver {
         // already passed in the old daemon's events.
         self.report.events.inherit(String::new());
         self.services.update_pools(&self.core, &self.node);
+        self.network.update_recipients(&self.core);
+        self.send_recipients_to_guard();
         self.carry_out_outputs();
         // Read the guard's reports that arrived during the start, because they don't wake the loop.
         self.read_guard();
@@ -139,6 +143,7 @@ impl Driver {
                 RoundStep::ReadOthers => {
                     self.read_inbox();
                     self.update_services();
+                    self.reread_gossip();
                     self.check_sync();
                     self.check_address();
                 }
@@ -338,6 +343,7 @@ impl Driver {
             return;
         };
         self.guard.set_address(address);
+        self.send_recipients_to_guard();
         self.admin.set_address(address);
         self.handle(Input::OwnAddress(address));
         self.introduce();
@@ -417,8 +423,30 @@ impl Driver {
 
     fn supervise_guard(&mut self, action: SupervisorAction) {
         if self.guard.carry_out(action, &mut self.core) {
-            self.guard.set_peers(self.network.peers.addresses());
+            self.send_recipients_to_guard();
         }
+    }
+
+    fn send_recipients_to_guard(&mut self) {
+        self.guard
+            .set_peers(self.network.peers.recipients().to_vec());
+    }
+
+    /// Reads the gossip values again after a change of the roster. A node's values can arrive before
+    /// its first advertisement.
+    fn reread_gossip(&mut self) {
+        if std::mem::take(&mut self.network.has_other_roster) {
+            let inputs = self.network.evaluate_gossip(&self.core, &self.node);
+            self.handle_all(inputs);
+        }
+    }
+
+    /// Removes a dead node from the roster. Gossip passes that on to all nodes.
+    fn forget(&mut self, name: &str, by: &str) -> Result<(), ErrorReport> {
+        roster::check_forget(self.core.roster(), &self.node, name)?;
+        self.handle(Input::Forget(member_id(name)));
+        Event::OperatorForget { member: name, by }.emit();
+        Ok(())
     }
 
     fn update_adoption(&mut self) {
@@ -446,7 +474,18 @@ impl Driver {
                         Err(error) => self.begin_stop(Some(error)),
                     }
                 }
-                Notification::Seed { name, addresses } => self.network.add_seed(name, addresses),
+                Notification::Seed { name, addresses } => {
+                    let input = self.network.read_seed(name, &addresses, &self.core);
+                    self.handle_all(Vec::from_iter(input));
+                }
+                Notification::Forget {
+                    node,
+                    operator,
+                    answer,
+                } => {
+                    let outcome = self.forget(&node, &operator);
+                    self.answer(Some(answer), outcome);
+                }
                 // Skip the override if the request has timed out, because the client was told that
                 // nothing has changed.
                 Notification::SetOverride { answer, .. } if answer.is_closed() => {}
@@ -483,11 +522,7 @@ impl Driver {
                 Notification::Publish(values) => self.network.gossip.publish(values),
                 Notification::ViewCluster(answer) => {
                     // The send fails only if the background thread has ended.
-                    let _ = answer.send(self.network.cluster.reload_view(
-                        &self.core,
-                        &self.node,
-                        clock::now(),
-                    ));
+                    let _ = answer.send(self.network.cluster.reload_view(&self.core, &self.node));
                 }
                 Notification::Adopt(request, answer) => {
                     self.update_adoption();
@@ -608,9 +643,6 @@ impl Driver {
         while let Some(output) = self.core.poll_output() {
             self.carry_out(output);
         }
-        if let Some(peers) = self.network.take_changed_peers() {
-            self.guard.set_peers(peers);
-        }
         self.guard.send_orders();
     }
 
@@ -682,9 +714,13 @@ impl Driver {
                 self.report
                     .measure_convergence(entry, &self.core, &self.node);
             }
-            Output::MemberRemoved { member, address } => {
-                self.network.cluster.remove_member(member);
-                self.network.peers.remove(address);
+            Output::MemberRemoved { member } => self.network.cluster.remove_member(member),
+            Output::RosterChanged => {
+                self.network.mark_values_outdated();
+                self.network.has_other_roster = true;
+                if self.network.update_recipients(&self.core) {
+                    self.send_recipients_to_guard();
+                }
             }
             Output::Conflict { vip, by } => {
                 if let Claimant::Member(_) = by {
@@ -736,12 +772,6 @@ impl Driver {
             health,
             ..
         } = self;
-        if network
-            .cluster
-            .update_expected_nodes(core, node, clock::now())
-        {
-            network.mark_values_outdated();
-        }
         report.publish(
             core,
             node,

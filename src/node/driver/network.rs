@@ -8,15 +8,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::background::{SeedName, seed_names};
-use crate::cluster::expected_nodes::ExpectedNodes;
 use crate::cluster::gossip_keys::{self, Clocks, milliseconds_ahead, wall_clock};
 use crate::cluster::reload_messages::Requests;
-use crate::cluster::scrape_targets::own_address;
-use crate::cluster::state::{Changes, ClusterState};
+use crate::cluster::roster::own_admin_address;
+use crate::cluster::state::ClusterState;
 use crate::report::Reporter;
 use crate::services::forwarding::Forwarding;
 use crate::setup::Node;
-use crate::setup::settings::known_addresses;
 use chinthe_config::identity::{self, ThisHost};
 use chinthe_config::{Failure, MAX_NODES};
 use chinthe_core::{
@@ -49,9 +47,8 @@ pub(crate) struct Network {
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
     /// Passes other nodes' reload requests to the background thread, which answers them.
     pub(crate) reload_requests: watch::Sender<Requests>,
-    /// The addresses of the peers have changed, and gossip and the guard don't have the new ones
-    /// yet.
-    has_other_peers: bool,
+    /// The roster has changed, so the other members' gossip values have to be evaluated again.
+    pub(super) has_other_roster: bool,
     /// An operator has chosen the node's name with `--node`.
     is_name_chosen: bool,
     /// When this node looks for another address of its own. Set while its current address is
@@ -75,7 +72,6 @@ pub(super) struct SavedNetwork {
     members: Vec<SavedMember>,
     /// The operator overrides, each with the monotonic time at which it expires.
     overrides: Vec<(OverrideTarget, Override, Option<Time>)>,
-    expected_nodes: ExpectedNodes,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -96,7 +92,7 @@ impl Network {
             cluster: ClusterState::new(),
             seed_names: watch::Sender::new(seed_names(&node.config)),
             reload_requests: watch::Sender::default(),
-            has_other_peers: true,
+            has_other_roster: false,
             is_name_chosen,
             check_address_at: None,
             has_other_seeds: false,
@@ -121,19 +117,13 @@ impl Network {
             envelopes: self.peers.save(),
             members: members.collect(),
             overrides: overrides.collect(),
-            expected_nodes: self.cluster.expected_nodes.clone(),
         }
     }
 
     /// Restores the state of the old daemon after an upgrade. Returns its members and overrides as
     /// inputs for the core, each with the time of its arrival.
     pub(super) fn restore(&mut self, saved: SavedNetwork, now: Time) -> Vec<(Input, Time)> {
-        let senders = saved
-            .members
-            .iter()
-            .map(|member| (member.id, member.address));
-        self.peers.restore(&saved.envelopes, senders.collect(), now);
-        self.cluster.expected_nodes = saved.expected_nodes;
+        self.peers.restore(&saved.envelopes, now);
         let members = saved.members.iter().filter_map(|member| {
             let input = Input::Received {
                 from: member.id,
@@ -169,7 +159,6 @@ impl Network {
         forwarding: &Forwarding,
         report: &mut Reporter,
     ) -> (Vec<Input>, bool) {
-        let recipients = self.peers.count();
         let mut inputs = Vec::new();
         let mut is_proven = false;
         for _ in 0..READ_LIMIT {
@@ -179,7 +168,14 @@ impl Network {
                     report.count_messages(channel, "in", 1);
                     inputs.push(input);
                 }
-                Some(Received::Proven) => is_proven = true,
+                Some(Received::Proven(address)) => {
+                    // A new recipient gets its advertisement when the roster has changed.
+                    is_proven |= self
+                        .peers
+                        .recipients()
+                        .contains(&(address, peers::PORT).into());
+                    inputs.push(Input::Contact(address));
+                }
                 Some(Received::Handshake | Received::Incomplete) => {}
                 Some(Received::Connections(from, message)) => {
                     report.count_messages(Channel::Connections, "in", 1);
@@ -189,15 +185,16 @@ impl Network {
                 Some(Received::OtherVersion(channel, from)) => {
                     report.report_rejected(channel, Reject::Version, Some(from));
                     inputs.push(Input::OtherVersion);
+                    if channel == Channel::Advertisement {
+                        inputs.push(Input::Contact(from.ip()));
+                    }
                 }
                 Some(Received::Rejected(channel, reason, from)) => {
                     report.report_rejected(channel, reason, Some(from));
                 }
             }
         }
-        let has_new_peers = self.peers.count() != recipients;
-        self.has_other_peers |= has_new_peers;
-        (inputs, has_new_peers || is_proven)
+        (inputs, is_proven)
     }
 
     pub(super) fn advertise(
@@ -233,24 +230,34 @@ impl Network {
         report.count_messages(Channel::Advertisement, "out", 1);
     }
 
-    /// Returns the addresses of the peers if they have changed since the last call, and then also
-    /// passes them to gossip.
-    pub(super) fn take_changed_peers(&mut self) -> Option<Vec<SocketAddr>> {
-        let peers = std::mem::take(&mut self.has_other_peers).then(|| self.peers.addresses())?;
-        self.gossip.set_peers(peers.iter().copied());
-        Some(peers)
+    /// Passes the roster's recipients to the sockets and to gossip. Returns whether they have changed.
+    pub(super) fn update_recipients(&mut self, core: &Core) -> bool {
+        let addresses = core.roster().recipients().iter();
+        let recipients: Vec<_> = addresses
+            .map(|ip| SocketAddr::new(*ip, peers::PORT))
+            .collect();
+        if recipients == self.peers.recipients() {
+            return false;
+        }
+        self.gossip.set_peers(recipients.iter().copied());
+        self.peers.set_recipients(recipients);
+        true
     }
 
-    pub(super) fn add_seed(&mut self, name: String, addresses: Vec<SocketAddr>) {
-        self.has_other_seeds |= self
-            .cluster
-            .expected_nodes
-            .resolve(name, addresses.iter().map(SocketAddr::ip).collect());
-        // Skip loopback addresses: a seed whose name resolves to one is this node itself.
-        let others = addresses
-            .into_iter()
-            .filter(|address| !address.ip().is_loopback());
-        self.has_other_peers |= self.peers.add_configured(others);
+    /// Returns the input for the core if the DNS result for a seed's host name is new. An empty result
+    /// keeps the previous addresses.
+    pub(super) fn read_seed(
+        &mut self,
+        host: String,
+        found: &[SocketAddr],
+        core: &Core,
+    ) -> Option<Input> {
+        let addresses: Vec<IpAddr> = found.iter().map(SocketAddr::ip).collect();
+        if addresses.is_empty() || addresses == addresses_of_seed(core, &host) {
+            return None;
+        }
+        self.has_other_seeds = true;
+        Some(Input::SeedResolved { host, addresses })
     }
 
     /// Handles a report of the gossip thread. Returns the inputs for the core, or an error if the
@@ -264,10 +271,10 @@ impl Network {
     ) -> Result<Vec<Input>, Failure> {
         match news {
             gossip::Report::Directory(directory) => {
-                let changes =
-                    with_clocks(core, |clocks| self.cluster.update(directory, node, clocks));
+                self.cluster.set_directory(directory);
+                let inputs = self.evaluate_gossip(core, node);
                 report.failovers.cluster_started = self.cluster.started;
-                return Ok(self.apply(changes));
+                return Ok(inputs);
             }
             gossip::Report::NameTaken { address, younger } => {
                 Event::PeerNameTaken {
@@ -343,16 +350,16 @@ impl Network {
             tracing::warn!("{error}");
         }
         self.seed_names.send_replace(seed_names(&node.config));
-        self.has_other_peers |= self.peers.add_configured(known_addresses(&node.config));
-        let changes = with_clocks(core, |clocks| self.cluster.reload(node, clocks));
-        self.apply(changes)
+        self.cluster.reload();
+        self.evaluate_gossip(core, node)
     }
 
-    fn apply(&mut self, changes: Changes) -> Vec<Input> {
-        for address in changes.left {
-            self.peers.remove(address);
-        }
-        self.has_other_peers |= self.peers.add(changes.live);
+    /// Returns the inputs for the core that follow from the other members' gossip values.
+    pub(super) fn evaluate_gossip(&mut self, core: &Core, node: &Node) -> Vec<Input> {
+        let changes = with_clocks(core, |clocks| {
+            self.cluster
+                .evaluate(node, |id| core.is_present(id, clocks.now), clocks)
+        });
         self.reload_requests.send_replace(changes.reload_requests);
         changes.inputs
     }
@@ -370,10 +377,9 @@ impl Network {
         if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
         {
             self.may_publish_at = now + PUBLISH_INTERVAL;
-            let values = gossip_keys::node_values(core, node, own_address(node));
+            let values = gossip_keys::node_values(core, node, own_admin_address(node));
             self.gossip.publish(values.into_iter().chain([
                 gossip_keys::secret_value(&secrets.ids()),
-                gossip_keys::stopped_value(&self.cluster.expected_nodes.stopped),
                 gossip_keys::cluster_start_value(self.cluster.started),
             ]));
         }
@@ -420,7 +426,7 @@ impl Network {
                 .all(|(_, member)| member.state(now) != MemberState::Alive)
         };
         let address = if std::mem::take(&mut self.has_other_seeds) && is_alone() {
-            let resolve = |name: &str| self.cluster.expected_nodes.addresses_of(name);
+            let resolve = |name: &str| addresses_of_seed(core, name);
             identity::address_for_seeds(&node.config, &node.identity, resolve, &ThisHost)?
         } else {
             *self.check_address_at.as_mut().filter(|at| now >= **at)? = now + ADDRESS_TIMEOUT;
@@ -442,11 +448,18 @@ impl Network {
         }
         .emit();
         self.check_address_at = None;
-        self.has_other_peers = true;
         self.gossip
             .set_address(SocketAddr::new(address, peers::PORT));
         Some(address)
     }
+}
+
+/// The latest DNS result for a seed's host name.
+fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
+    let mut entries = core.roster().entries().iter();
+    let seed = entries.find(|named| named.node.is_seed_name(host));
+    seed.map(|named| named.addresses.clone())
+        .unwrap_or_default()
 }
 
 /// Calls `read` with the clocks of all members at this moment.

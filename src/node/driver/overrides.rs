@@ -18,7 +18,15 @@ pub(super) fn check(
     node: &Node,
     request: &OverrideRequest,
 ) -> Result<OverrideTarget, OverrideRefused> {
-    check_target(core, node, &request.target)?;
+    // An override whose target only another node's file has can be ended here, too.
+    let is_end = request
+        .settings
+        .iter()
+        .all(|setting| OverrideValue::from(setting).is_default());
+    let mut overrides = core.overrides().iter();
+    if !(is_end && overrides.any(|(target, _)| *target == request.target)) {
+        check_target(core, node, &request.target)?;
+    }
     for setting in &request.settings {
         if let OverrideSetting::Holder(Some(holder)) = setting {
             check_holder(core, node, holder)?;
@@ -49,7 +57,7 @@ pub(super) fn check_spares(
     if request.force || request.settings == [OverrideSetting::State(AdminState::Ready)] {
         return Ok(());
     }
-    let members = core.members().iter().map(|(_, member)| member.name());
+    let members = core.roster().expected().map(|record| &*record.name);
     let mut drained: Vec<_> = members.chain([&*node.identity.name]).collect();
     drained.retain(|other| other != name && core.overrides().node(other, now) != AdminState::Ready);
     let without: Vec<_> = drained
@@ -95,6 +103,7 @@ fn has_returning_node(core: &Core, except: &str) -> bool {
     core.overrides().iter().any(|(target, entry)| {
         matches!(target, OverrideTarget::Node { node } if node != except)
             && entry.value == OverrideValue::State(AdminState::Ready)
+            && !entry.is_tombstone()
             && wall_clock().abs_diff(entry.stamp.milliseconds) < RETURN_MILLISECONDS
     })
 }
@@ -147,13 +156,7 @@ fn check_target(core: &Core, node: &Node, target: &OverrideTarget) -> Result<(),
             check_name("VIP", vip, config.vips.iter().map(|vip| &*vip.name))
         }
         OverrideTarget::Node { node } => {
-            let members = core.members().iter().map(|(_, member)| member.name());
-            let configured = config.cluster.nodes.keys().map(String::as_str);
-            check_name(
-                "node",
-                node,
-                members.chain(configured).chain([&*identity.name]),
-            )
+            check_name("node", node, core.roster().names().chain([&*identity.name]))
         }
     }
 }

@@ -290,6 +290,7 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
     let now = clock::now();
     let inputs = driver.network.restore(state.network, now);
     driver.core.restore(&state.core, inputs, now);
+    driver.network.update_recipients(&driver.core);
     driver.report.restore(state.report, &driver.core, now);
     driver
         .health

@@ -323,7 +323,10 @@ impl Reporter {
     /// Measures how long an override from another node took to arrive. Skipped while this node
     /// starts, because it then receives old overrides.
     pub(crate) fn measure_convergence(&self, entry: Override, core: &Core, node: &Node) {
-        if entry.stamp.writer != member_id(&node.identity.name) && core.is_ready() {
+        if entry.stamp.writer != member_id(&node.identity.name)
+            && !entry.is_tombstone()
+            && core.is_ready()
+        {
             let age = wall_clock().saturating_sub(entry.stamp.milliseconds);
             self.metrics
                 .counters

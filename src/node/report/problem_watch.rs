@@ -98,6 +98,7 @@ mod tests {
 
     fn lost(member: &str) -> Problem {
         Problem::MemberLost {
+            is_named: true,
             member: member.into(),
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::snapshot::{Snapshot, is_other_role, other_role};
 use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
+use crate::cluster::roster;
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{self as config, CheckKind, Config};
 use chinthe_core::{
@@ -86,7 +87,7 @@ impl Search<'_> {
             snapshot, found, ..
         } = self;
         let config = &snapshot.node.config;
-        let peer_at = |address| snapshot.cluster.expected_nodes.peer(address, config);
+        let peer_at = |address| roster::peer_at(snapshot.core.roster(), address);
         found.extend(
             snapshot
                 .incidents
@@ -150,14 +151,24 @@ impl Search<'_> {
         let senders = core.members().only_multicast(*now);
         self.found
             .extend(senders.map(|(_, sender)| only_multicast(own_name, sender.name())));
+        let mut expected = Vec::from_iter(core.roster().expected());
+        expected.sort_by_key(|record| &record.name);
+        for record in expected {
+            let member = record.name.clone();
+            if record.has_stopped() {
+                self.found.push(Problem::NodeStopped { member });
+            } else if record.is_dead() {
+                self.found.push(Problem::MemberLost {
+                    member,
+                    is_named: record.is_named,
+                });
+            }
+        }
         let mut members = core.members().iter().collect::<Vec<_>>();
         members.sort_by_key(|(_, other)| other.name());
         for (_, other) in members {
             let member = || other.name().to_owned();
             match other.state(*now) {
-                MemberState::Dead if !self.snapshot.is_removed(other) => {
-                    self.found.push(Problem::MemberLost { member: member() });
-                }
                 MemberState::Dead | MemberState::Left => {}
                 // A suspect member is treated like a live one, because a few lost packets are
                 // enough to make it suspect.
@@ -224,13 +235,6 @@ impl Search<'_> {
                 Problem::NoSpare { vips, missing }
             });
         }
-        found.extend(
-            snapshot
-                .cluster
-                .expected_nodes
-                .stopped()
-                .map(|member| Problem::NodeStopped { member }),
-        );
 
         let mut drained = Vec::from_iter(snapshot.drained_nodes());
         for service in snapshot.core.services() {
@@ -257,7 +261,7 @@ impl Search<'_> {
         if !self.snapshot.missing_nodes().is_empty() {
             return;
         }
-        let others = core.members().iter().map(|(_, member)| member.name());
+        let others = core.roster().expected().map(|record| &*record.name);
         let members = others.chain([&*node.identity.name]).collect::<Vec<_>>();
         let mut unknown = BTreeMap::new();
         let mut search = |option: &dyn Fn() -> String, names: Vec<&String>| {
@@ -266,7 +270,9 @@ impl Search<'_> {
                 .any(|member| names.iter().all(|name| name != member))
             {
                 for name in names {
-                    if !cluster.nodes.contains_key(name) && !members.contains(&&**name) {
+                    if core.roster().names().all(|known| known != name)
+                        && !members.contains(&&**name)
+                    {
                         unknown.entry(name.clone()).or_insert_with(option);
                     }
                 }

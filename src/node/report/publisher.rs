@@ -26,11 +26,8 @@ pub(crate) struct StatusPublisher {
     /// for it.
     requests: Option<Vec<oneshot::Sender<()>>>,
     was_ready: bool,
-    /// The last state of every member that this node has ever seen, by name.
-    members: BTreeMap<String, MemberState>,
-    /// Each member's incarnation when it was last seen. A change means that the member has
-    /// restarted.
-    incarnations: BTreeMap<MemberId, Incarnation>,
+    /// The state and the incarnation that were last logged for each node of the roster.
+    members: BTreeMap<MemberId, (MemberState, Incarnation)>,
 }
 
 impl StatusPublisher {
@@ -43,7 +40,7 @@ impl StatusPublisher {
     pub(crate) fn restore_members(&mut self, core: &Core, now: Time) {
         let members = core.members().iter();
         self.members
-            .extend(members.map(|(_, member)| (member.name().to_owned(), member.state(now))));
+            .extend(members.map(|(id, member)| (id, (member.state(now), member.incarnation()))));
     }
 
     /// Requests a snapshot at the end of this round: for an admin client, or after an event that
@@ -85,23 +82,25 @@ impl StatusPublisher {
     }
 
     pub(crate) fn report_members(&mut self, core: &Core, metrics: &Metrics, now: Time) {
+        self.members
+            .retain(|id, _| core.members().get(*id).is_some() || core.roster().get(*id).is_some());
         for (id, member) in core.members().iter() {
             let name = member.name();
             let state = member.state(now);
-            let before = self.incarnations.insert(id, member.incarnation());
-            let was_present = self
+            let (before, incarnation) = self
                 .members
-                .get(name)
-                .is_some_and(|state| *state <= MemberState::Suspect);
-            if was_present && before.is_some_and(|before| before != member.incarnation()) {
+                .insert(id, (state, member.incarnation()))
+                .unzip();
+            let was_present = before.is_some_and(|state| state <= MemberState::Suspect);
+            if was_present && incarnation != Some(member.incarnation()) {
                 Event::MemberRestarted { member: name }.emit();
             }
-            if self.members.get(name) == Some(&state) {
+            if before == Some(state) {
                 continue;
             }
             self.requests.get_or_insert_default();
             let address = &member.address().to_string();
-            let event = match (self.members.insert(name.to_owned(), state), state) {
+            let event = match (before, state) {
                 (None, _) => Event::MemberJoined {
                     member: name,
                     address,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use crate::cluster::connections::{self, Connections};
+use crate::cluster::roster;
 use crate::cluster::state::ClusterState;
 use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
@@ -16,7 +17,8 @@ use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
     AdminState, Backend, CheckFailure, Contribution, Core, Member, MemberId, MemberState,
-    OverrideTarget, OverrideValue, Service, Shortage, Time, Tracked, Verdict, Views, VipId,
+    NodeRecord, OverrideTarget, OverrideValue, Service, Shortage, Time, Tracked, Verdict, Views,
+    VipId,
 };
 use chinthe_proxy::Counters;
 use chinthe_report::admin::{OverrideEntry, OverrideList, OverrideSetting, target_text};
@@ -72,8 +74,6 @@ impl Snapshot {
         let config = &self.node.config;
         let cluster = &config.cluster;
         let overrides = overrides(&self.core, &self.node.identity, self.now);
-        let members = self.core.members().iter();
-        let removed = members.filter(|(_, member)| self.is_removed(member));
         let expected_members = if cluster.needs_majority {
             cluster.nodes.len()
         } else {
@@ -93,8 +93,6 @@ impl Snapshot {
             Some(vip)
         };
         let vips: Vec<_> = config.vips.iter().filter_map(with_outages).collect();
-        let nodes_up = self.nodes_up();
-        let stopped_nodes = self.stopped_nodes(&nodes_up);
         Status {
             cluster: cluster.name.clone(),
             node: self.node.identity.name.clone(),
@@ -132,11 +130,8 @@ impl Snapshot {
             conditions: self.conditions(),
             expected_members,
             missing_nodes: self.missing_nodes(),
-            removed_members: removed
-                .map(|(_, member)| member.name().to_owned())
-                .collect(),
-            nodes_up,
-            stopped_nodes,
+            nodes_up: self.nodes_up(),
+            stopped_nodes: self.stopped_nodes(),
             drained_nodes: self.drained_nodes(),
             proxy: status::Proxy {
                 workers: counters.workers,
@@ -188,69 +183,39 @@ impl Snapshot {
     }
 
     pub(super) fn missing_nodes(&self) -> Vec<Peer> {
-        self.cluster
-            .expected_nodes
-            .missing(&self.core, &self.node.config, &self.node.identity)
+        self.core.roster().missing().map(roster::peer).collect()
     }
 
-    /// Whether a member was removed from the configuration, and has not been alive since.
-    pub(super) fn is_removed(&self, member: &Member) -> bool {
-        self.cluster
-            .expected_nodes
-            .edits
-            .is_removed(member.address())
-    }
-
-    /// Each node that should be running, by name, and whether it is. Dead nodes that the core has
-    /// forgotten are taken from the scrape targets.
+    /// Each node that should be running, by name, and whether it is.
     fn nodes_up(&self) -> BTreeMap<String, bool> {
-        let own = &self.node.identity.name;
-        let members = self.core.members();
-        let targets = self.cluster.scrape_targets(&self.node).into_keys();
-        let mut nodes: BTreeMap<_, _> = targets.map(|name| (name, false)).collect();
-        // A missing seed is known only by its address or host name, so it may be the same node as a
-        // dead scrape target. Don't count that node twice.
-        let has_dead_target = nodes
-            .keys()
-            .any(|name| name != own && members.get(member_id(name)).is_none());
-        for peer in self.missing_nodes() {
-            let is_named = self.node.config.cluster.nodes.contains_key(&peer.name);
-            if !self.cluster.expected_nodes.edits.is_added(&peer) && (is_named || !has_dead_target)
-            {
-                nodes.insert(peer.name, false);
-            }
+        let roster = self.core.roster();
+        let mut nodes = BTreeMap::from([(self.node.identity.name.clone(), true)]);
+        for named in roster.missing().filter(|named| !named.is_new) {
+            nodes.insert(roster::peer(named).name, false);
         }
-        nodes.insert(own.clone(), true);
-        for (_, member) in members.iter() {
-            let state = member.state(self.now);
-            if state == MemberState::Left || self.is_removed(member) {
-                nodes.remove(member.name());
-            } else {
-                nodes.insert(member.name().to_owned(), state != MemberState::Dead);
-            }
+        for record in roster.expected().filter(|record| !record.has_stopped()) {
+            nodes.insert(record.name.clone(), !record.is_dead());
         }
         nodes
     }
 
     /// The configured nodes that have shut down cleanly, or that a reload has added and that have
     /// not run yet.
-    fn stopped_nodes(&self, nodes_up: &BTreeMap<String, bool>) -> BTreeSet<String> {
-        let expected = &self.cluster.expected_nodes;
-        let missing = self.missing_nodes().into_iter();
-        let added = missing.filter(|peer| expected.edits.is_added(peer));
-        let all = expected.stopped().chain(added.map(|peer| peer.name));
-        all.filter(|name| !nodes_up.contains_key(name)).collect()
+    fn stopped_nodes(&self) -> BTreeSet<String> {
+        let roster = self.core.roster();
+        let stopped = roster.expected().filter(|record| record.has_stopped());
+        let added = roster.missing().filter(|named| named.is_new);
+        let added = added.map(|named| roster::peer(named).name);
+        stopped
+            .map(|record| record.name.clone())
+            .chain(added)
+            .collect()
     }
 
-    /// The names of all nodes of the cluster, whether they run or not.
+    /// The names of all expected nodes, whether they run or not.
     fn all_nodes(&self) -> BTreeSet<String> {
-        let nodes_up = self.nodes_up();
-        let mut all = self.stopped_nodes(&nodes_up);
-        all.extend(
-            nodes_up
-                .into_keys()
-                .chain(self.cluster.expected_nodes.seen()),
-        );
+        let mut all = self.stopped_nodes();
+        all.extend(self.nodes_up().into_keys());
         all
     }
 
@@ -296,7 +261,7 @@ impl Snapshot {
         missing.collect()
     }
 
-    /// Whether an override differs from the default, and applies to something in the configuration.
+    /// Whether an override differs from the default, and no other override replaces it.
     /// A backend's override for one service and its override for all services replace each other:
     /// only the later one has an effect.
     fn has_effect(&self, entry: &OverrideEntry) -> bool {
@@ -320,6 +285,8 @@ impl Snapshot {
                 | OverrideSetting::Holder(None),
                 _,
             ) => false,
+            // Another node's file still has the target.
+            (_, target) if !self.core.has_target(target) => true,
             (_, OverrideTarget::Backend { service, backend }) => {
                 services.any(|known| known.name == *service && applies_in(known, backend))
             }
@@ -340,8 +307,8 @@ impl Snapshot {
     pub(super) fn candidates(&self, vip: &config::Vip) -> Vec<status::Candidate> {
         let mut candidates = self.explainer().candidates(vip);
         candidates.retain(|candidate| {
-            let member = self.core.members().get(member_id(&candidate.node));
-            member.is_none_or(|member| !self.is_removed(member))
+            let mut names = self.core.roster().names();
+            candidate.node == self.node.identity.name || names.any(|name| name == candidate.node)
         });
         candidates
     }
@@ -395,35 +362,49 @@ impl Snapshot {
             secret_ids: self.secret_ids.clone(),
             last_seen: None,
         }];
-        let wall_clock = Timestamp::now();
-        let listed = core
-            .members()
-            .iter()
-            .filter(|(_, member)| !self.is_removed(member));
-        members.extend(listed.map(|(_, member)| {
-            status::Member {
-                name: member.name().into(),
-                address: member.address().to_string(),
-                state: member.state(now),
-                version: member.advertisement().version.clone(),
-                config: config::hex(&member.advertisement().config),
-                own: false,
-                witness: self.node.config.cluster.is_witness(member.name()),
-                admin: Some(core.overrides().node(member.name(), now)),
-                secret_ids: self
-                    .cluster
-                    .others
-                    .secret_ids
-                    .get(member.name())
-                    .cloned()
-                    .unwrap_or_default(),
-                last_seen: wall_clock
-                    .checked_sub(now.since(member.last_seen_at()))
-                    .ok(),
+        for (id, record) in core.roster().nodes() {
+            // A node that leaves the cluster by a clean stop stays listed while it is still stopping.
+            if record.is_expected() || core.members().get(id).is_some() {
+                members.push(self.member(id, record));
             }
-        }));
+        }
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
+    }
+
+    fn member(&self, id: MemberId, record: &NodeRecord) -> status::Member {
+        let member = self.core.members().get(id);
+        let state = match member {
+            _ if record.has_stopped() => MemberState::Left,
+            Some(member) => member.state(self.now),
+            None => MemberState::Dead,
+        };
+        let last_seen = match member {
+            Some(member) => Timestamp::now()
+                .checked_sub(self.now.since(member.last_seen_at()))
+                .ok(),
+            None => record
+                .absence
+                .and_then(|absence| timestamp(absence.since_unix_ms)),
+        };
+        let advertisement = member.map(Member::advertisement);
+        let secret_ids = self.cluster.others.secret_ids.get(&record.name);
+        status::Member {
+            name: record.name.clone(),
+            address: record.address.to_string(),
+            state,
+            version: advertisement
+                .map(|last| last.version.clone())
+                .unwrap_or_default(),
+            config: advertisement
+                .map(|last| config::hex(&last.config))
+                .unwrap_or_default(),
+            own: false,
+            witness: self.node.config.cluster.is_witness(&record.name),
+            admin: Some(self.core.overrides().node(&record.name, self.now)),
+            secret_ids: secret_ids.cloned().unwrap_or_default(),
+            last_seen,
+        }
     }
 
     fn check(&self, check: &config::Check) -> Option<status::Check> {
@@ -763,17 +744,16 @@ pub(super) fn is_other_role(configured: &config::Backend, failure: &CheckFailure
     configured.check.tests_role && failure.is_reply()
 }
 
+/// `None` if these milliseconds since the epoch are out of range.
+fn timestamp(milliseconds: u64) -> Option<Timestamp> {
+    Timestamp::from_millisecond(milliseconds.try_into().ok()?).ok()
+}
+
 /// The document of `/api/v1/administration`: every operator override that has not expired.
 pub(crate) fn overrides(core: &Core, identity: &Identity, now: Time) -> OverrideList {
-    let timestamp = |ms: u64| {
-        i64::try_from(ms)
-            .ok()
-            .and_then(|ms| Timestamp::from_millisecond(ms).ok())
-    };
-    let in_force = core
-        .overrides()
-        .iter()
-        .filter(|(_, entry)| entry.expires_at.is_none_or(|ends| now < ends));
+    let in_force = core.overrides().iter().filter(|(_, entry)| {
+        !entry.is_tombstone() && entry.expires_at.is_none_or(|ends| now < ends)
+    });
     let entries = in_force.map(|(target, entry)| OverrideEntry {
         target: target.clone(),
         setting: match entry.value {
@@ -813,8 +793,7 @@ pub(crate) fn member_name(core: &Core, identity: &Identity, id: MemberId) -> Str
     if id == member_id(&identity.name) {
         return identity.name.clone();
     }
-    core.members().get(id).map_or_else(
-        || format!("{:016x}", id.0),
-        |member| member.name().to_owned(),
-    )
+    core.roster()
+        .get(id)
+        .map_or_else(|| format!("{:016x}", id.0), |record| record.name.clone())
 }

@@ -1,33 +1,18 @@
 //! The part of the configuration that the core needs.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use chinthe_config::identity::configured_address;
 use chinthe_config::{self as config, Config, Endpoint, Forward, Identity, Transport};
 use chinthe_core::{self as core, PathCheckSettings, Settings, Voters};
-use chinthe_peers as peers;
 use chinthe_wire::member_id;
 
 /// How long a starting node waits for the health views and overrides of its peers.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 /// In clusters with more other nodes than this, backups advertise less often.
 const SMALL_CLUSTER_PEERS: usize = 6;
-
-/// The other nodes' addresses that the configuration has. Names of seeds are resolved later.
-pub(crate) fn known_addresses(config: &Config) -> Vec<SocketAddr> {
-    let seeds = config.cluster.seeds.iter().filter_map(Endpoint::known);
-    seeds
-        .chain(
-            config
-                .cluster
-                .nodes
-                .values()
-                .map(|ip| SocketAddr::new(*ip, peers::PORT)),
-        )
-        .collect()
-}
 
 /// The part of the configuration that the core needs.
 pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) -> Settings {
@@ -38,9 +23,10 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         .filter(|seed| matches!(seed, Endpoint::Name(..)))
         .count();
     let own = [identity.address, configured_address(config, identity)];
-    let other_addresses: BTreeSet<IpAddr> = known_addresses(config)
-        .iter()
-        .map(SocketAddr::ip)
+    let other_addresses: BTreeSet<IpAddr> = config
+        .cluster
+        .named_nodes()
+        .filter_map(|node| node.address())
         .filter(|ip| !own.contains(ip))
         .collect();
     let expected_peers = other_addresses.len() + seed_names;
@@ -81,6 +67,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         voters: voters(config),
         hang_timeout: config.cluster.hang_timeout,
         witness: config.cluster.witness.contains(&identity.name),
+        named_nodes: config.cluster.named_nodes().collect(),
         expected_peers,
         small_cluster_peers: SMALL_CLUSTER_PEERS,
         vips: config
@@ -89,6 +76,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
             .map(|vip| vip.settings(&identity.name))
             .collect(),
         services: services.collect(),
+        disabled_backends: config.disabled_backends.clone(),
         checks: checks.collect(),
     }
 }

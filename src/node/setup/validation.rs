@@ -152,7 +152,13 @@ pub(crate) fn validate(
 /// Removes the services and checks from the configuration of a witness, which only votes on the
 /// VIPs.
 fn reduce_to_witness(config: &mut Config) {
-    config.services.clear();
+    // The witness passes the overrides of these backends on, and must not end them.
+    for service in config.services.drain(..) {
+        let backends = service.backends.into_iter();
+        config
+            .disabled_backends
+            .extend(backends.map(|backend| (service.name.clone(), backend.name)));
+    }
     config.disabled_services.clear();
     config.checks.clear();
     for vip in &mut config.vips {

@@ -13,7 +13,7 @@ use crate::setup::Node;
 use crate::setup::errors::{RunError, launcher_error};
 use crate::setup::instance::Instance;
 use crate::setup::listeners::{self, Failures, Opened, Ports};
-use crate::setup::settings::{core_settings, known_addresses};
+use crate::setup::settings::core_settings;
 use crate::setup::validation::{Before, Valid, validate};
 use crate::upgrade::{AdminListeners, Inherited, Purpose};
 use chinthe_config::identity::ThisHost;
@@ -151,8 +151,7 @@ pub(super) fn prepare(
             .run(|| peers::bind(own.address))
             .map_err(|error| privileges_error(&error))??,
     };
-    let mut peers = Peers::open(&own, &interfaces, socket)?;
-    peers.add_configured(known_addresses(config));
+    let peers = Peers::open(&own, &interfaces, socket)?;
     let admin = AdminListeners::open(&node, certificate, user, inherited, has_crashed)?;
 
     let mut core = Core::new(core_settings(config, identity, &digest), clock::now());

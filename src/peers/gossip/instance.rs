@@ -136,7 +136,10 @@ pub(super) async fn run(
         .iter()
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    let transport = SealedTransport(Arc::clone(&context.channel));
+    let transport = SealedTransport {
+        channel: Arc::clone(&context.channel),
+        shared: Arc::clone(&context.shared),
+    };
     let chitchat = spawn_chitchat(
         settings(&context, own_address, generation),
         values,
@@ -233,7 +236,8 @@ fn settings(context: &Context, address: SocketAddr, generation: u64) -> Chitchat
             // The default of 5 s would increase every mean for good.
             initial_interval: INTERVAL,
             max_interval: INTERVAL * 10,
-            dead_node_grace_period: Duration::from_secs(600),
+            // The roster remembers dead nodes. Their values are of no use.
+            dead_node_grace_period: Duration::from_secs(60),
         },
         marked_for_deletion_grace_period: Duration::from_secs(900),
         catchup_callback: None,
@@ -360,8 +364,10 @@ impl Instance {
     /// instance includes all that have not left.
     fn members(&self) -> Vec<SocketAddr> {
         let directory = self.context.directory();
+        let peers = lock(&self.context.shared.peers);
         let members = directory.members.values();
         members
+            .filter(|entry| peers.contains(&entry.address))
             .filter(|entry| !entry.has_left() && (entry.live || !self.has_settled()))
             .map(|entry| entry.address)
             .collect()
@@ -379,12 +385,10 @@ impl Instance {
     /// again after any time.
     fn try_silent_peers(&mut self) {
         let directory = self.context.directory();
-        let mut silent = self.context.contacts(self.address);
+        let mut silent = lock(&self.context.shared.peers).clone();
         for entry in directory.members.values() {
             if entry.live {
                 silent.remove(&entry.address);
-            } else if !entry.has_left() {
-                silent.insert(entry.address);
             }
         }
         let silent = Vec::from_iter(silent);

@@ -1,6 +1,6 @@
-//! Gossip: the list of the other nodes, and values that every node publishes for all others.
+//! Gossip: the values that every node publishes for all others.
 //!
-//! The `chitchat` library distributes both. It is fast enough for health views, operator overrides
+//! The `chitchat` library distributes them. It is fast enough for health views, operator overrides
 //! and addresses, but it notices a dead node only after seconds. No takeover depends on it.
 //!
 //! ```text
@@ -190,8 +190,8 @@ impl Gossip {
         }
     }
 
-    /// Replaces the addresses at which other nodes may run. New addresses are contacted at once,
-    /// and those that do not answer again and again.
+    /// Replaces the addresses with which this node begins exchanges: the roster's recipients. New
+    /// addresses are contacted at once, and those that do not answer again and again.
     pub fn set_peers(&self, peers: impl IntoIterator<Item = SocketAddr>) {
         *lock(&self.shared.peers) = peers.into_iter().collect();
         self.shared.peers_changed.notify_one();
@@ -255,7 +255,7 @@ fn assemble(
         channel: Arc::new(channel),
         report,
         shared,
-        memory: Mutex::default(),
+        directory: Mutex::default(),
     };
     (
         gossip,

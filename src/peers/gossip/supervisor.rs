@@ -1,7 +1,6 @@
 //! Runs one instance of chitchat after the other: when one fails, the next one starts after a
 //! pause.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -23,8 +22,6 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// After an instance that ran this long, the pause is the first one again.
 const LONG_RUN: Duration = Duration::from_secs(60);
-/// How many addresses of earlier members are tried again: twice the number of members.
-const MAX_CONTACTS: usize = 128;
 
 /// What each instance of chitchat gets from the ones before it.
 pub(super) struct Context {
@@ -32,16 +29,7 @@ pub(super) struct Context {
     pub(super) channel: Arc<SealedChannel>,
     pub(super) report: Reporter,
     pub(super) shared: Arc<Shared>,
-    pub(super) memory: Mutex<Memory>,
-}
-
-#[derive(Default)]
-pub(super) struct Memory {
-    directory: Directory,
-    /// Members that were live once and have not left, the latest last. They are tried again when
-    /// the directory has forgotten them: otherwise two parts of a cluster could lose each other for
-    /// good.
-    contacts: Vec<SocketAddr>,
+    pub(super) directory: Mutex<Directory>,
 }
 
 /// Runs until the node leaves or the handle is dropped.
@@ -100,37 +88,14 @@ pub(super) async fn run(
 impl Context {
     /// The directory of the last report.
     pub(super) fn directory(&self) -> Directory {
-        lock(&self.memory).directory.clone()
+        lock(&self.directory).clone()
     }
 
     /// Stores a directory, and reports it if it has changed.
     pub(super) fn update_directory(&self, directory: Directory) {
-        let mut memory = lock(&self.memory);
-        if memory.directory == directory {
-            return;
+        if *lock(&self.directory) != directory {
+            lock(&self.directory).clone_from(&directory);
+            (self.report)(Report::Directory(directory));
         }
-        for entry in directory
-            .members
-            .values()
-            .filter(|entry| entry.live || entry.has_left())
-        {
-            memory.contacts.retain(|address| *address != entry.address);
-            if !entry.has_left() {
-                memory.contacts.push(entry.address);
-            }
-        }
-        let excess = memory.contacts.len().saturating_sub(MAX_CONTACTS);
-        memory.contacts.drain(..excess);
-        memory.directory = directory.clone();
-        drop(memory);
-        (self.report)(Report::Directory(directory));
-    }
-
-    /// All addresses at which a node runs or ran, except this node's `own` one.
-    pub(super) fn contacts(&self, own: SocketAddr) -> BTreeSet<SocketAddr> {
-        let mut contacts = lock(&self.shared.peers).clone();
-        contacts.extend(&lock(&self.memory).contacts);
-        contacts.remove(&own);
-        contacts
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use chinthe_core::Time;
 use chinthe_wire::seal::{Envelope, Opened, Reject, Route};
 
-use super::{Dropped, Report, Reporter, SendDatagram, codec};
+use super::{Dropped, Report, Reporter, SendDatagram, Shared, codec};
 
 /// A datagram and its sender's address.
 pub(super) type Datagram = (Vec<u8>, SocketAddr);
@@ -150,7 +150,7 @@ impl SealedChannel {
         }
         match opened {
             Ok(Opened::Data { body, .. }) => return Some(body),
-            Ok(Opened::Incomplete) => {}
+            Ok(Opened::Incomplete | Opened::UnprovenBeacon(_)) => {}
             Ok(Opened::Reply(reply)) => (self.send)(&reply, from),
             Ok(Opened::Proven(_)) => {
                 let mut proven = lock(&self.proven);
@@ -165,19 +165,24 @@ impl SealedChannel {
 }
 
 /// Opens a socket for each instance of chitchat.
-pub(super) struct SealedTransport(pub(super) Arc<SealedChannel>);
+pub(super) struct SealedTransport {
+    pub(super) channel: Arc<SealedChannel>,
+    pub(super) shared: Arc<Shared>,
+}
 
 #[async_trait]
 impl Transport for SealedTransport {
     async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         Ok(Box::new(SealedSocket {
-            channel: Arc::clone(&self.0),
+            channel: Arc::clone(&self.channel),
+            shared: Arc::clone(&self.shared),
             address,
         }))
     }
 }
 
 struct SealedSocket {
+    shared: Arc<Shared>,
     channel: Arc<SealedChannel>,
     address: SocketAddr,
 }
@@ -189,6 +194,11 @@ impl Socket for SealedSocket {
         // An earlier instance of this node had the same address. This node's own datagrams would
         // count as replayed.
         if to == self.address {
+            return Ok(());
+        }
+        // chitchat would also contact the nodes that the roster has lost.
+        if matches!(message, ChitchatMessage::Syn { .. }) && !lock(&self.shared.peers).contains(&to)
+        {
             return Ok(());
         }
         if matches!(message, ChitchatMessage::Ack { .. })

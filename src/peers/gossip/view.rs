@@ -42,7 +42,7 @@ pub(super) struct Namesake {
 
 /// chitchat increases a version with every change and panics after the last one.
 const MAX_VERSION: u64 = 1 << 62;
-/// Each member with some earlier instances, which chitchat removes after ten minutes. Each restart
+/// Each member with some earlier instances, which chitchat removes after a minute. Each restart
 /// and upgrade adds one.
 const MAX_INSTANCES: usize = 8 * MAX_MEMBERS;
 

@@ -199,6 +199,16 @@ pub fn adopt(
     request_change(REQUEST_TIMEOUT, target, token, &path)
 }
 
+/// Removes a dead node from the cluster. Returns a sentence for the operator. Blocks for up to 5 s.
+pub fn forget(
+    target: &ServerAddress,
+    token: Option<&str>,
+    node: &str,
+) -> Result<String, ClientError> {
+    let path = format!("/api/v1/forget?node={}", encode(node));
+    request_change(REQUEST_TIMEOUT, target, token, &path)
+}
+
 /// Gets the events that the node stores. Blocks for up to 5 s.
 pub fn fetch_events(target: &ServerAddress) -> Result<EventList, ClientError> {
     parse(target, &get(target, "/api/v1/events")?)

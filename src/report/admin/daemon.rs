@@ -59,6 +59,14 @@ pub trait Daemon {
     }
     /// Takes a VIP from keepalived, or gives it back.
     fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult>;
+    /// Removes a dead node that the configuration doesn't name, on all nodes.
+    fn forget(
+        &self,
+        _node: String,
+        _operator: String,
+    ) -> oneshot::Receiver<Result<(), ErrorReport>> {
+        oneshot::channel().1
+    }
     /// How many events were lost since the start because they came too fast.
     fn dropped_events(&self) -> u64;
 }

@@ -111,6 +111,25 @@ pub(super) async fn adopt(
     }
 }
 
+/// Removes the dead node `?node=NAME` from the cluster.
+pub(super) async fn forget(
+    request: &Request<Incoming>,
+    operator: String,
+    daemon: &dyn Daemon,
+) -> Reply {
+    let query = request.uri().query().unwrap_or_default();
+    let node = parameter(query, "node").unwrap_or_default();
+    if node.is_empty() || !request.body().is_end_stream() {
+        let detail = "this request needs the name of a node in `node`, and no body";
+        return closing(problem(StatusCode::BAD_REQUEST, detail));
+    }
+    match result_within(OVERRIDE_TIMEOUT, daemon.forget(node.clone(), operator)).await {
+        Some(Ok(())) => json(&format!("`{node}` no longer belongs to the cluster")),
+        Some(Err(report)) => problem(StatusCode::UNPROCESSABLE_ENTITY, &report.to_string()),
+        None => unavailable("the node did not answer in time"),
+    }
+}
+
 /// Answers a request for a reload or an upgrade. `start` passes it to the daemon.
 pub(super) async fn reload(
     request: &Request<Incoming>,

@@ -14,6 +14,7 @@ use chinthe_config::Access;
 
 const ADOPT: &str = "/api/v1/adopt";
 const CONNECTIONS: &str = "/api/v1/connections";
+const FORGET: &str = "/api/v1/forget";
 const EVENTS: &str = "/api/v1/events";
 /// Lists the operator overrides in force, and sets one by `POST`.
 const ADMINISTRATION: &str = "/api/v1/administration";
@@ -21,7 +22,7 @@ const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
 
 /// All paths that the server answers. The request counts have a label for each.
-pub(super) const PATHS: [&str; 16] = [
+pub(super) const PATHS: [&str; 17] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -35,6 +36,7 @@ pub(super) const PATHS: [&str; 16] = [
     ADOPT,
     CONNECTIONS,
     EVENTS,
+    FORGET,
     ADMINISTRATION,
     RELOAD,
     UPGRADE,
@@ -107,8 +109,10 @@ async fn answer_path(
             span.record("http.response.status_code", reply.status().as_u16());
             reply
         }
-        (&Method::POST, ADOPT | RELOAD | UPGRADE) => change(path, request, client, context).await,
-        (_, ADOPT | RELOAD | UPGRADE) => method_not_allowed("POST"),
+        (&Method::POST, ADOPT | FORGET | RELOAD | UPGRADE) => {
+            change(path, request, client, context).await
+        }
+        (_, ADOPT | FORGET | RELOAD | UPGRADE) => method_not_allowed("POST"),
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
             // Listing connections needs an operator's rights. The addresses and ports of clients
             // are personal data, and all that an attacker needs to aim forged packets at a
@@ -145,6 +149,7 @@ async fn change(
     match path {
         ADMINISTRATION => operator_api::set_override(request, operator, daemon).await,
         ADOPT => operator_api::adopt(&request, operator, daemon).await,
+        FORGET => operator_api::forget(&request, operator, daemon).await,
         RELOAD => {
             let without =
                 parameter(request.uri().query().unwrap_or_default(), "without").unwrap_or_default();

@@ -84,10 +84,6 @@ pub struct Status {
     /// Nodes that the configuration names, and from which nothing arrives.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing_nodes: Vec<Peer>,
-    /// The members that have stopped or died, and that an operator has then removed from the
-    /// configuration.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub removed_members: Vec<String>,
     /// The nodes that should run, by name, each with whether it is alive.
     #[serde(default, skip_serializing_if = "is_default")]
     pub nodes_up: BTreeMap<String, bool>,

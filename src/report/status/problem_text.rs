@@ -315,11 +315,17 @@ impl Problem {
                     hint,
                 )
             }
-            Self::MemberLost { member } => of_cluster(
-                member,
-                format!("`{member}` is unreachable"),
-                "look at the network between the nodes, and whether its host and its daemon run; if it is gone for good, remove it from `[cluster.nodes]` and `seeds`",
-            ),
+            Self::MemberLost { member, is_named } => {
+                let removal = if *is_named {
+                    "remove it from `[cluster.nodes]` and `seeds`".to_owned()
+                } else {
+                    format!("run `chinthe forget {member}`")
+                };
+                let hint = format!(
+                    "look at the network between the nodes, and whether its host and its daemon run; if it is gone for good, {removal}"
+                );
+                of_cluster(member, format!("`{member}` is unreachable"), &hint)
+            }
             Self::MemberMissing { peer } => {
                 let hint = "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the \
                             way; if the node is gone for good, remove it from `[cluster.nodes]` and `seeds`";

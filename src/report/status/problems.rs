@@ -370,7 +370,7 @@ problems! {
         "Two nodes have the same name.";
     PeerRefused(peer: Peer, mismatch: Mismatch) "peer_refused" Degraded Node after 0 s:
         "A node has another secret, another cluster name or an incompatible version.";
-    MemberLost(member: String) "member_lost" Degraded Node after 1 s:
+    MemberLost(member: String, is_named: bool) "member_lost" Degraded Node after 1 s:
         "A member is silent.";
     MemberMissing(peer: Peer) "member_missing" Degraded Node after 5 s:
         "Nothing arrives from a node that the configuration names.";
@@ -429,7 +429,7 @@ problems! {
     NoSparePlanned(vips: Excerpt<String>, missing: MissingSpare) "no_spare_planned" Note Cluster after 0 s:
         "A VIP has no spare node because of a drain, or because the configuration provides for none.";
     NodeStopped(member: String) "node_stopped" Note Cluster after 0 s:
-        "A node has stopped cleanly, and has not started again.";
+        "A node that the configuration names has stopped cleanly, and has not started again.";
     Drained(targets: Excerpt<String>) "drained" Note Cluster after 0 s:
         "An operator has set nodes or backends to drain or maint.";
     LimitNear(service: Option<String>) "limit_near" Note Node after 30 s:

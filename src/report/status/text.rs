@@ -540,6 +540,7 @@ mod tests {
         report(
             &mut status,
             [Problem::MemberLost {
+                is_named: true,
                 member: "ha2".into(),
             }],
         );
@@ -705,6 +706,7 @@ myweb                                                     3
         report(
             &mut status,
             [Problem::MemberLost {
+                is_named: true,
                 member: "\u{1b}[2Jha2\n".into(),
             }],
         );

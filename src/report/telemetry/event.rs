@@ -216,6 +216,9 @@ events! {
     INFO "operator.said" OperatorSaid(of: &'a str, says: &'a str, lasting: &'a str, by: &'a str)
         "An operator has set an override on this node."
         => "An operator has set `{of}` to {says}.";
+    INFO "operator.forget" OperatorForget(member: &'a str, by: &'a str)
+        "An operator has removed a dead node from the cluster with `chinthe forget`."
+        => "An operator has removed `{member}` from the cluster.";
     INFO "operator.adopt" OperatorAdopt(vip: &'a str, undo: bool, by: &'a str)
         "An operator has asked this node to take a VIP from keepalived, or to give it back."
         => "An operator has asked to move `{vip}` between keepalived and this node.";

@@ -33,6 +33,14 @@ pub(super) fn split(message: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         .map(move |(index, content)| [&[index, count], content].concat())
 }
 
+/// The content of a part if it is the first one of its message.
+pub(super) fn beginning(part: &[u8]) -> Option<&[u8]> {
+    match part {
+        [0, _count, content @ ..] => Some(content),
+        _ => None,
+    }
+}
+
 /// The incomplete messages of one incarnation of a sender, by the counter of their first part.
 #[derive(Default)]
 pub(super) struct Reassembly(BTreeMap<u64, Vec<Option<Vec<u8>>>>);

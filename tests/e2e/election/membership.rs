@@ -7,6 +7,7 @@ use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 
 use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, holder, sum};
 
@@ -15,6 +16,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(five_nodes_find_each_other_without_gossip).heavy(),
     test_fn!(a_failover_needs_no_gossip_and_gossip_comes_back).long(),
     test_fn!(a_partition_heals_without_a_restart).heavy(),
+    test_fn!(after_a_restart_of_all_nodes_they_meet_although_their_seed_is_dead).long(),
+    test_fn!(forget_removes_a_dead_node_everywhere_and_refuses_all_others),
     test_fn!(a_stopped_node_has_left_and_is_not_dead),
     test_fn!(the_younger_of_two_nodes_with_the_same_name_stops).long(),
 ];
@@ -275,6 +278,48 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
             }
         }
         scene.lab.heal(learner, web)?;
+    }
+    Ok(())
+}
+
+/// The nodes' own addresses are IPv6 ones, so the source of a beacon is none of them.
+fn after_a_restart_of_all_nodes_they_meet_although_their_seed_is_dead(sandbox: Sandbox) -> Outcome {
+    let text = file(&["fd56::99"], "500ms", "");
+    start_first(3, by_one_seed(sandbox, 3).config(ConfigSource::Text(text)))?;
+    Ok(())
+}
+
+fn forget_removes_a_dead_node_everywhere_and_refuses_all_others(sandbox: Sandbox) -> Outcome {
+    let scene = start_first(4, by_one_seed(sandbox, 4))?;
+    let [ha1, ha2, ha3, ha4] = scene.lab.nodes() else {
+        return Err("the lab has four nodes".into());
+    };
+    ha1.power_off()?;
+    ha4.power_off()?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    // A restarted node learns of both from the others.
+    ha3.terminate()?;
+    ha3.start()?;
+    await_state(&scene.lab, ha3, "ha1", "dead")?;
+    await_problem(&scene.lab, "ha3", "member_lost", &["`ha4`"])?;
+    let status = ha3.command().arg("status").exit_with(&[3])?;
+    assert!(
+        status.contains("`chinthe forget ha4`") && !status.contains("forget ha1"),
+        "{status}"
+    );
+    for (name, reason) in [
+        ("ha1", "`seeds`"),
+        ("ha2", "still runs"),
+        ("ha9", "no node"),
+    ] {
+        let refusal = ha3.command().args(["forget", name]).exit_with(&[1])?;
+        assert!(refusal.contains(reason), "{refusal}");
+    }
+    ha3.command().args(["forget", "ha4"]).succeed()?;
+    for node in [ha2, ha3] {
+        scene.lab.wait_for("ha4 to be gone", WAIT_TIMEOUT, || {
+            members(node).keys().eq(["ha1", "ha2", "ha3"])
+        })?;
     }
     Ok(())
 }

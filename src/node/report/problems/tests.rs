@@ -489,14 +489,6 @@ fn a_stop_and_a_drain_are_notes_and_only_the_missing_spare_is_a_problem() {
     let mut pair = Pair::new();
     pair.other().leaving = true;
     pair.run_for(1);
-    let Snapshot {
-        cluster,
-        core,
-        node,
-        now,
-        ..
-    } = &mut pair.own;
-    cluster.update_expected_nodes(core, node, *now);
     for admin in [AdminState::Maint, AdminState::Drain] {
         pair.set("web1", OverrideValue::State(admin));
         pair.check(1, Some(&CheckFailure::Refused));

@@ -25,7 +25,7 @@ async fn wait_until_all_are_live(peers: &[Peer]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn five_nodes_that_know_one_address_find_each_other_within_two_seconds() {
+async fn five_nodes_find_each_other_within_two_seconds() {
     // chitchat chooses members at random, so one success proves little.
     for _ in 0..20 {
         let network = Network::new();
@@ -176,7 +176,6 @@ async fn separated_nodes_find_each_other_even_after_chitchat_has_removed_them() 
     let network = Network::new();
     let peers = start_nodes(&network, 3);
     wait_until_all_are_live(&peers).await;
-    // Node 1 knows no address but its own.
     network.separate(&[1]);
     wait_until("both sides are alone", || {
         peers[0].live() == 0 && peers[1].live() == 1
@@ -186,7 +185,7 @@ async fn separated_nodes_find_each_other_even_after_chitchat_has_removed_them() 
     sleep(Duration::from_mins(11)).await;
     assert!(
         peers[0].directory().members.is_empty(),
-        "dead members are removed after ten minutes"
+        "dead members are removed after a minute"
     );
     network.separate(&[]);
     let begun_at = Instant::now();

@@ -188,7 +188,7 @@ pub(super) fn settings(number: u8) -> Identity {
     }
 }
 
-/// Starts a node that knows the address of node 1. It publishes its number as `rl`.
+/// Starts a node whose roster has the addresses 1 to 9. It publishes its number as `rl`.
 pub(super) fn start(network: &Arc<Network>, number: u8) -> Peer {
     start_with(network, number, |_settings, _clock| ())
 }
@@ -217,7 +217,7 @@ pub(super) fn start_with(
         wire.send(from, to, datagram);
     });
     let (gossip, supervisor) = assemble(settings, send, reporter, Box::new(move || clock));
-    gossip.set_peers([address(1)]);
+    gossip.set_peers((1..=9).map(address));
     gossip.publish([("rl".into(), number.to_string())]);
     lock(&network.0)
         .inboxes

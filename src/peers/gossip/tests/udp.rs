@@ -17,7 +17,7 @@ struct Node {
 }
 
 impl Node {
-    fn start(number: u8, peers: &[SocketAddr]) -> Self {
+    fn start(number: u8) -> Self {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let settings = Identity {
             address: socket.local_addr().unwrap(),
@@ -28,7 +28,6 @@ impl Node {
         let sending = socket.try_clone().unwrap();
         let send = Box::new(move |datagram: &[u8], to| drop(sending.send_to(datagram, to)));
         let gossip = Arc::new(Gossip::start(settings, send, report).unwrap());
-        gossip.set_peers(peers.iter().copied());
         gossip.publish([(STATE.into(), "up".into())]);
         let receiving = socket.try_clone().unwrap();
         let handle = Arc::clone(&gossip);
@@ -78,9 +77,11 @@ impl Drop for Node {
 
 #[test]
 fn three_nodes_find_each_other_and_learn_that_one_leaves() {
-    let first = Node::start(1, &[]);
-    let second = Node::start(2, &[first.address()]);
-    let third = Node::start(3, &[first.address()]);
+    let [first, second, third] = [1, 2, 3].map(Node::start);
+    for node in [&first, &second, &third] {
+        node.gossip
+            .set_peers([&first, &second, &third].map(Node::address));
+    }
     for node in [&first, &second, &third] {
         node.wait_for_directory(|directory| {
             directory

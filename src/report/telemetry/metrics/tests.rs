@@ -338,6 +338,7 @@ fn every_documented_family_is_there_with_its_type() {
 fn the_problems_of_a_node_have_their_subjects_and_leave_out_notes_and_other_nodes() {
     let lost = |member: &str, seen_by: &str| {
         let problem = Problem::MemberLost {
+            is_named: true,
             member: member.into(),
         };
         problem.describe_shared(vec![seen_by.into()], "ha1")
@@ -380,7 +381,7 @@ fn a_scrape_in_the_middle_of_a_move_has_no_outage() {
 fn every_series_exists_from_the_start_at_zero() {
     let scrape = scrape(&metrics(), &status());
     for (name, series) in [
-        ("chinthe_vip_transitions_total", 2 * 27),
+        ("chinthe_vip_transitions_total", 2 * 28),
         ("chinthe_vip_conflicts_total", 2 * 2),
         ("chinthe_vip_announcements_total", 2 * 2),
         ("chinthe_failover_duration_seconds_count", 2 * 5),

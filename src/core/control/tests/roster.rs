@@ -1,0 +1,264 @@
+//! The roster and the end of overrides, on `ha1` with a virtual clock. The node `haN` has the id N.
+
+use super::*;
+use crate::MemberGossip;
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A file with these seeds and backends.
+fn file(seeds: &[u8], backends: &[&str]) -> Settings {
+    let seeds = seeds
+        .iter()
+        .map(|host| NamedNode::SeedAddress(address(*host).ip()));
+    Settings {
+        named_nodes: seeds.collect(),
+        config: [backends.len() as u8; 8],
+        ..settings(100, backends, &[])
+    }
+}
+
+impl TestNode {
+    fn wall_clock(&self) -> u64 {
+        self.now.since(Time::ZERO).as_millis() as u64
+    }
+
+    /// Receives an advertisement of a node from the address with the last byte `host`.
+    fn receive_from(&mut self, id: u64, host: u8, change: impl FnOnce(&mut Advertisement)) {
+        self.now = self.now + Duration::from_millis(1);
+        let mut advertisement = Advertisement {
+            name: format!("ha{id}"),
+            sequence: self.wall_clock(),
+            wall_clock: self.wall_clock(),
+            interval: Duration::from_millis(100),
+            ..Advertisement::default()
+        };
+        change(&mut advertisement);
+        self.handle(Input::Received {
+            from: MemberId(id),
+            address: address(host).ip(),
+            incarnation: Incarnation::default(),
+            message: Message::Advertisement(advertisement),
+            age: Duration::ZERO,
+        });
+    }
+
+    fn receive_gossip(&mut self, other: &Self) {
+        let records = other.core.roster().absent();
+        let values = MemberGossip {
+            absent_nodes: records
+                .map(|record| (MemberId(record.name[2..].parse().unwrap()), record.clone()))
+                .collect(),
+            orphaned_overrides: other.core.orphaned_overrides(),
+            admin: None,
+        };
+        self.handle(Input::Gossip {
+            member: MemberId(2),
+            values,
+            wall_clock: self.wall_clock(),
+        });
+    }
+
+    /// Lets time pass in which no message arrives.
+    fn skip(&mut self, time: Duration) {
+        self.now = self.now + time;
+        self.core.decide(self.now);
+        self.run_for(Duration::from_millis(200));
+    }
+
+    fn assert_roster(&self, expected: &[&str], recipients: &[u8]) {
+        let roster = self.core.roster();
+        assert_eq!(
+            Vec::from_iter(roster.expected().map(|record| &record.name)),
+            expected
+        );
+        assert_eq!(
+            *roster.recipients(),
+            recipients.iter().map(|host| address(*host).ip()).collect()
+        );
+    }
+
+    fn drain(&mut self, target: OverrideTarget) {
+        let entry = Override {
+            value: OverrideValue::State(AdminState::Drain),
+            stamp: Stamp {
+                milliseconds: 7,
+                writer: MemberId(2),
+            },
+            expires_unix_ms: None,
+            expires_at: None,
+        };
+        self.handle(Input::Override { target, entry });
+    }
+
+    fn has_drain(&self) -> bool {
+        self.core
+            .overrides()
+            .iter()
+            .any(|(_, entry)| !entry.value.is_default())
+    }
+}
+
+fn blue() -> OverrideTarget {
+    OverrideTarget::Backend {
+        service: "web".into(),
+        backend: "blue".into(),
+    }
+}
+
+/// A node that has the seeds ha2 and ha3. ha2 and ha4 have died, and ha3 and ha5 have stopped.
+fn survivor() -> TestNode {
+    let mut node = TestNode::holding(file(&[2, 3], &["a"]));
+    for host in 2..=5 {
+        node.receive_from(host.into(), host, |last| last.leaving = host % 2 == 1);
+    }
+    node.skip(MINUTE);
+    node
+}
+
+#[test]
+fn a_named_node_is_expected_for_ever_and_another_one_for_a_day_after_a_crash() {
+    let mut node = survivor();
+    node.skip(DAY.saturating_sub(2 * MINUTE));
+    node.assert_roster(&["ha2", "ha3", "ha4"], &[2, 3, 4]);
+    node.skip(2 * MINUTE);
+    node.assert_roster(&["ha2", "ha3"], &[2, 3]);
+    assert_eq!(
+        node.core.roster().absent().count(),
+        2,
+        "no tombstone is left"
+    );
+}
+
+#[test]
+fn a_node_that_the_file_drops_leaves_at_once_unless_it_runs() {
+    let mut node = survivor();
+    node.receive_from(3, 3, |_| ());
+    node.reload(file(&[], &["a"]));
+    node.assert_roster(&["ha3", "ha4"], &[3, 4]);
+    assert!(node.core.members().get(MemberId(2)).is_none());
+}
+
+#[test]
+fn a_new_name_at_an_address_replaces_the_old_one_and_gossip_does_not_bring_it_back() {
+    let mut node = survivor();
+    node.receive_from(6, 2, |_| ());
+    node.receive_from(7, 4, |_| ());
+    node.receive_gossip(&survivor());
+    node.assert_roster(&["ha3", "ha6", "ha7"], &[2, 3, 4]);
+}
+
+#[test]
+fn a_restarted_node_learns_the_absent_nodes_except_those_that_only_another_file_names() {
+    let mut node = TestNode::holding(file(&[3], &["a"]));
+    node.skip(DAY / 2);
+    node.receive_gossip(&survivor());
+    node.assert_roster(&["ha3", "ha4"], &[3, 4]);
+    assert_eq!(node.core.roster().missing().count(), 0);
+    node.skip(DAY / 2 + MINUTE);
+    node.receive_gossip(&survivor());
+    node.assert_roster(&["ha3"], &[3]);
+}
+
+#[test]
+fn a_forgotten_node_leaves_all_rosters_until_it_runs_again() {
+    let [mut one, mut other] = [survivor(), survivor()];
+    one.handle(Input::Forget(MemberId(4)));
+    one.receive_gossip(&other);
+    other.receive_gossip(&one);
+    other.assert_roster(&["ha2", "ha3"], &[2, 3]);
+    other.receive_from(4, 4, |_| ());
+    other.skip(MINUTE);
+    other.receive_gossip(&one);
+    other.assert_roster(&["ha2", "ha3", "ha4"], &[2, 3, 4]);
+}
+
+#[test]
+fn an_address_that_a_seed_s_name_has_lost_is_no_recipient() {
+    let named_nodes = vec![NamedNode::SeedName("lb.example".into())];
+    let mut node = TestNode::holding(Settings {
+        named_nodes,
+        ..file(&[], &["a"])
+    });
+    let loopback = Ipv4Addr::new(127, 0, 1, 1).into();
+    for (found, recipients) in [
+        (address(2).ip(), &[2][..]),
+        (address(3).ip(), &[3]),
+        (address(1).ip(), &[]),
+        (loopback, &[]),
+    ] {
+        node.handle(Input::SeedResolved {
+            host: "lb.example".into(),
+            addresses: vec![found],
+        });
+        node.assert_roster(&[], recipients);
+        assert_eq!(node.core.roster().missing().count(), recipients.len());
+    }
+}
+
+#[test]
+fn a_node_that_a_member_has_just_received_gets_advertisements_for_a_while() {
+    let mut node = TestNode::holding(file(&[], &["a"]));
+    let seen = |(host, age): (u8, _)| LastSeen {
+        member: MemberId(host.into()),
+        address: address(host).ip(),
+        age,
+    };
+    let last_seen = [(1, Duration::ZERO), (3, Duration::ZERO), (4, MINUTE)].map(seen);
+    node.receive_from(2, 2, |last| last.last_seen = last_seen.into());
+    node.assert_roster(&["ha2"], &[2, 3]);
+    node.skip(MINUTE);
+    node.assert_roster(&["ha2"], &[2]);
+}
+
+#[test]
+fn the_roster_has_a_limited_size() {
+    let mut node = TestNode::holding(file(&[], &["a"]));
+    for host in 2..=200 {
+        node.handle(Input::Contact(address(host).ip()));
+    }
+    assert_eq!(node.core.roster().recipients().len(), 128);
+    for host in 2..=200 {
+        node.receive_from(host.into(), host, |_| ());
+    }
+    node.skip(MINUTE);
+    assert_eq!(node.core.roster().absent().count(), 64);
+}
+
+#[test]
+fn a_drain_ends_with_its_backend_although_nodes_are_dead_and_an_old_copy_arrives() {
+    let mut node = survivor();
+    node.reload(file(&[2, 3], &["a", "blue"]));
+    node.drain(blue());
+    node.reload(file(&[2, 3], &["a"]));
+    node.reload(file(&[2, 3], &["a", "blue"]));
+    node.drain(blue());
+    assert!(!node.has_drain());
+}
+
+#[test]
+fn one_node_with_another_file_ends_no_drain_even_while_it_is_alone() {
+    let [mut node, mut other] = [(); 2].map(|()| TestNode::holding(file(&[2], &["a"])));
+    node.drain(blue());
+    node.receive_from(2, 2, |_| ());
+    node.skip(DAY);
+    assert!(node.has_drain());
+    other.drain(blue());
+    node.receive_from(2, 2, |_| ());
+    node.receive_gossip(&other);
+    assert!(
+        !node.has_drain(),
+        "the files still differ, but both lack the backend"
+    );
+}
+
+#[test]
+fn the_drain_of_a_node_outlasts_its_reboot_and_ends_when_it_is_forgotten() {
+    let mut node = survivor();
+    node.drain(OverrideTarget::Node { node: "ha5".into() });
+    node.skip(MINUTE);
+    assert!(node.has_drain());
+    node.handle(Input::Forget(MemberId(5)));
+    node.skip(MINUTE);
+    assert!(!node.has_drain());
+}

@@ -1,0 +1,455 @@
+//! The roster: which nodes belong to the cluster. Recipients, status, spares, scrape targets, metrics
+//! and `reload --cluster` are all derived from it.
+//!
+//! | a node that doesn't run | is expected until |
+//! |---|---|
+//! | is named in the file, in `[cluster.nodes]` or as a seed | the file drops it |
+//! | is not named, and has stopped cleanly | never |
+//! | is not named, and is silent | a day has passed, or `chinthe forget` |
+//!
+//! An address has one node: a new name at an address replaces the old one.
+//!
+//! The nodes exchange their records of absent nodes by gossip, so that a restart changes nothing. A
+//! node that is no longer expected keeps a tombstone for the rest of its day. Otherwise a member that
+//! has missed the stop or the `forget` would bring it back.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Member, MemberState, Members};
+use crate::model::{MemberId, NamedNode, Settings, Time};
+
+/// How long the record of an absent node stays if the file doesn't name it.
+const RECORD_EXPIRY: Duration = Duration::from_secs(24 * 3600);
+/// The most records of absent nodes that the file doesn't name. The oldest tombstones go first.
+const MAX_UNNAMED: usize = 64;
+/// How long an address without a member gets advertisements after a sign of life.
+const CONTACT_EXPIRY: Duration = Duration::from_secs(5);
+/// Twice the size of the largest cluster.
+const MAX_CONTACTS: usize = 128;
+
+/// The other nodes that the file names now, and those that were heard lately.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Roster {
+    named: Vec<Named>,
+    records: BTreeMap<MemberId, NodeRecord>,
+    /// The addresses at which a node seems to run that is no member yet, each with its expiry.
+    contacts: BTreeMap<IpAddr, Time>,
+    /// Other members' records that the next update merges.
+    #[serde(skip)]
+    reported: Vec<(MemberId, NodeRecord)>,
+    #[serde(skip)]
+    recipients: BTreeSet<IpAddr>,
+    /// An input has changed the roster since the last update.
+    #[serde(skip)]
+    has_changed: bool,
+}
+
+/// One entry of `[cluster.nodes]` or `seeds`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Named {
+    /// The entry in the file.
+    pub node: NamedNode,
+    /// The entry's address, or the latest DNS result for its host name.
+    pub addresses: Vec<IpAddr>,
+    /// A reload has added the entry, and no node has been heard there since.
+    pub is_new: bool,
+    /// The entry matches neither this node nor a record.
+    is_missing: bool,
+}
+
+/// A node that this one or another member has heard.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeRecord {
+    /// The node's name.
+    pub name: String,
+    /// The address from which the node has last sent.
+    pub address: IpAddr,
+    /// The address of the node's admin server, if other machines can reach it.
+    pub admin: Option<SocketAddr>,
+    /// The file names the node.
+    pub is_named: bool,
+    /// `None` while the node runs.
+    pub absence: Option<Absence>,
+    /// When the record of an absent node expires, on the clock of the node that stores it.
+    expires_at: Time,
+}
+
+/// Since when and why a node doesn't run. Of two reports about one node, the greater one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Absence {
+    /// The time on the absent node's own wall clock in its last advertisement, in milliseconds since
+    /// the epoch.
+    pub since_unix_ms: u64,
+    /// An operator has removed the node, from the file or with `chinthe forget`.
+    pub is_forgotten: bool,
+    /// The node has stopped cleanly.
+    pub has_stopped: bool,
+}
+
+impl NodeRecord {
+    /// Whether the node should run.
+    pub fn is_expected(&self) -> bool {
+        self.is_named || !(self.has_stopped() || self.is_forgotten())
+    }
+
+    /// Whether the node has stopped cleanly.
+    pub fn has_stopped(&self) -> bool {
+        self.absence.is_some_and(|absence| absence.has_stopped)
+    }
+
+    /// Whether the node has fallen silent without a clean stop.
+    pub fn is_dead(&self) -> bool {
+        self.absence.is_some_and(|absence| !absence.has_stopped)
+    }
+
+    fn is_forgotten(&self) -> bool {
+        self.absence.is_some_and(|absence| absence.is_forgotten)
+    }
+
+    fn forget(&mut self) {
+        if let Some(absence) = &mut self.absence {
+            absence.is_forgotten = true;
+        }
+    }
+
+    /// Whether the record has all that the member's advertisements show.
+    fn is_current(&self, member: &Member, now: Time) -> bool {
+        match member.state(now) {
+            MemberState::Alive | MemberState::Suspect => {
+                self.absence.is_none() && self.address == member.address()
+            }
+            MemberState::Dead => self.absence.is_some(),
+            MemberState::Left => self.has_stopped() || self.is_forgotten(),
+        }
+    }
+}
+
+impl Named {
+    /// The name also counts, because DNS can fail, and a node can move to another address.
+    fn matches(&self, name: &str, address: IpAddr) -> bool {
+        let has_name = match &self.node {
+            NamedNode::Listed { name: listed, .. } => listed == name,
+            NamedNode::SeedName(host) => host == name || host.split('.').next() == Some(name),
+            NamedNode::SeedAddress(_) => false,
+        };
+        has_name || self.addresses.contains(&address)
+    }
+
+    fn is_listed(&self) -> bool {
+        matches!(self.node, NamedNode::Listed { .. })
+    }
+
+    /// A host name with a loopback address means this node, as in Debian's `/etc/hosts`.
+    fn means_this_node(&self, address: IpAddr) -> bool {
+        matches!(self.node, NamedNode::SeedName(_)) && address.is_loopback()
+    }
+}
+
+/// Inputs and their consequences.
+impl Roster {
+    /// The roster of a node that has just started.
+    pub(crate) fn new(settings: &Settings, now: Time) -> Self {
+        let mut roster = Self::default();
+        roster.reload(settings);
+        for named in &mut roster.named {
+            named.is_new = false;
+        }
+        roster.update(&Members::default(), settings, now);
+        roster
+    }
+
+    /// Replaces the entries of the file.
+    pub(crate) fn reload(&mut self, settings: &Settings) {
+        let before = std::mem::take(&mut self.named);
+        for node in &settings.named_nodes {
+            let known = before.iter().find(|named| named.node == *node);
+            self.named.push(known.cloned().unwrap_or_else(|| Named {
+                node: node.clone(),
+                addresses: Vec::from_iter(node.address()),
+                is_new: true,
+                is_missing: false,
+            }));
+        }
+        self.has_changed = true;
+    }
+
+    /// Stores the DNS result for a seed's host name.
+    pub(crate) fn record_lookup(&mut self, host: &str, addresses: &[IpAddr]) {
+        for named in &mut self.named {
+            if named.node.is_seed_name(host) {
+                named.addresses = addresses.to_vec();
+                self.has_changed = true;
+            }
+        }
+    }
+
+    /// Records a sign of life from an address that has no member.
+    pub(crate) fn record_contact(&mut self, address: IpAddr, now: Time) {
+        if self.contacts.len() < MAX_CONTACTS || self.contacts.contains_key(&address) {
+            self.contacts.insert(address, now + CONTACT_EXPIRY);
+            self.has_changed |= !self.recipients.contains(&address);
+        }
+    }
+
+    pub(crate) fn record_admin_address(&mut self, id: MemberId, admin: Option<SocketAddr>) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.admin = admin;
+        }
+    }
+
+    /// Stores another member's record of an absent node. `wall_clock` is the time `now` in
+    /// milliseconds since the epoch.
+    pub(crate) fn record_report(
+        &mut self,
+        id: MemberId,
+        mut record: NodeRecord,
+        wall_clock: u64,
+        now: Time,
+    ) {
+        let is_news = |own: &NodeRecord| own.absence.is_some() && own.absence < record.absence;
+        if let Some(absence) = record.absence
+            && self.records.get(&id).is_none_or(is_news)
+        {
+            let age = Duration::from_millis(wall_clock.saturating_sub(absence.since_unix_ms));
+            record.expires_at = now + RECORD_EXPIRY.saturating_sub(age);
+            self.reported.push((id, record));
+        }
+    }
+
+    /// Removes an absent node that the file doesn't name.
+    pub(crate) fn forget(&mut self, id: MemberId) {
+        if let Some(record) = self.records.get_mut(&id)
+            && !record.is_named
+        {
+            record.forget();
+            self.has_changed = true;
+        }
+    }
+
+    /// Makes the next update derive everything again.
+    pub(crate) fn mark_changed(&mut self) {
+        self.has_changed = true;
+    }
+
+    /// Applies the rules of this module. Returns whether the roster has changed.
+    pub(crate) fn update(&mut self, members: &Members, settings: &Settings, now: Time) -> bool {
+        self.record_members(members, now);
+        let is_expired = |record: &NodeRecord| {
+            record.absence.is_some() && !record.is_named && now >= record.expires_at
+        };
+        let has_expiry =
+            self.records.values().any(is_expired) || self.contacts.values().any(|at| now >= *at);
+        if !self.has_changed && !has_expiry && self.reported.is_empty() {
+            return false;
+        }
+        let records_before = self.records.clone();
+        self.apply_file();
+        self.merge_reports(settings.me);
+        self.remove_replaced(settings.address);
+        self.records.retain(|_, record| !is_expired(record));
+        self.remove_surplus();
+        self.contacts.retain(|_, expires_at| now < *expires_at);
+        self.find_missing(settings);
+        let recipients = self.find_recipients(members, settings.address);
+        self.has_changed |= self.records != records_before || self.recipients != recipients;
+        self.recipients = recipients;
+        std::mem::take(&mut self.has_changed)
+    }
+
+    fn record_members(&mut self, members: &Members, now: Time) {
+        for (id, member) in members.iter() {
+            let known = self.records.get(&id);
+            if known.is_some_and(|record| record.is_current(member, now)) {
+                continue;
+            }
+            let absence = Absence {
+                since_unix_ms: member.advertisement().wall_clock,
+                is_forgotten: false,
+                has_stopped: member.state(now) == MemberState::Left,
+            };
+            let record = NodeRecord {
+                name: member.name().to_owned(),
+                address: member.address(),
+                admin: known.and_then(|record| record.admin),
+                is_named: known.is_some_and(|record| record.is_named),
+                absence: (!member.is_present(now)).then_some(absence),
+                expires_at: member.last_seen_at() + RECORD_EXPIRY,
+            };
+            self.records.insert(id, record);
+            self.has_changed = true;
+        }
+    }
+
+    /// Marks the records that the file names. An absent node that the file has dropped leaves at once.
+    fn apply_file(&mut self) {
+        for record in self.records.values_mut() {
+            let mut entries = self.named.iter();
+            let is_named = entries.any(|named| named.matches(&record.name, record.address));
+            if record.is_named && !is_named {
+                record.forget();
+            }
+            record.is_named = is_named && !record.is_forgotten();
+        }
+    }
+
+    fn merge_reports(&mut self, me: MemberId) {
+        for (id, mut reported) in std::mem::take(&mut self.reported) {
+            let is_named = self.entries_of(&reported).next().is_some();
+            // This node's own file decides about named nodes. Another file neither keeps nor removes one.
+            let is_about_other_file = if is_named {
+                reported.is_forgotten()
+            } else {
+                reported.is_named
+            };
+            let is_news =
+                |own: &NodeRecord| own.absence.is_some() && own.absence < reported.absence;
+            if id != me && !is_about_other_file && self.records.get(&id).is_none_or(is_news) {
+                reported.is_named = is_named;
+                self.records.insert(id, reported);
+            }
+        }
+    }
+
+    /// Removes each absent node whose address another node has used since.
+    fn remove_replaced(&mut self, own_address: IpAddr) {
+        let last_use = |record: &NodeRecord| {
+            record
+                .absence
+                .map_or(u64::MAX, |absence| absence.since_unix_ms)
+        };
+        let mut last_uses = BTreeMap::from([(own_address, u64::MAX)]);
+        for record in self.records.values() {
+            let latest = last_uses.entry(record.address).or_default();
+            *latest = last_use(record).max(*latest);
+        }
+        self.records
+            .retain(|_, record| last_use(record) == last_uses[&record.address]);
+    }
+
+    fn remove_surplus(&mut self) {
+        let unnamed = self
+            .records
+            .iter()
+            .filter(|(_, record)| record.absence.is_some() && !record.is_named);
+        let ranked: BTreeSet<_> = unnamed
+            .map(|(id, record)| (record.is_expected(), record.absence, *id))
+            .collect();
+        for (.., id) in ranked.iter().rev().skip(MAX_UNNAMED) {
+            self.records.remove(id);
+        }
+    }
+
+    fn find_missing(&mut self, settings: &Settings) {
+        let listed = self.named.iter().filter(|named| named.is_listed());
+        let listed: BTreeSet<IpAddr> = listed.filter_map(|named| named.node.address()).collect();
+        for named in &mut self.named {
+            let is_this_node = named.matches(&settings.name, settings.address)
+                || named
+                    .addresses
+                    .iter()
+                    .any(|address| named.means_this_node(*address));
+            let repeats_listed_node = !named.is_listed()
+                && named
+                    .addresses
+                    .iter()
+                    .any(|address| listed.contains(address));
+            let mut records = self.records.values();
+            let has_record = records
+                .any(|record| record.is_named && named.matches(&record.name, record.address));
+            named.is_missing = !is_this_node && !repeats_listed_node && !has_record;
+            named.is_new &= named.is_missing;
+        }
+    }
+
+    fn find_recipients(&self, members: &Members, own_address: IpAddr) -> BTreeSet<IpAddr> {
+        let mut recipients: BTreeSet<IpAddr> = self.contacts.keys().copied().collect();
+        for named in &self.named {
+            let addresses = named.addresses.iter();
+            recipients.extend(addresses.filter(|address| !named.means_this_node(**address)));
+        }
+        for (id, record) in self.nodes() {
+            let is_recipient = if record.is_dead() {
+                // The file may have given a dead node's name to a machine at another address.
+                !self.entries_of(record).any(Named::is_listed)
+            } else {
+                // A stopping node needs advertisements until its last connection has ended.
+                members.get(id).is_some()
+            };
+            if is_recipient {
+                recipients.insert(record.address);
+            }
+        }
+        recipients.remove(&own_address);
+        recipients
+    }
+}
+
+/// What is derived from the roster. This node itself is in none of the results.
+impl Roster {
+    /// The addresses that get this node's advertisements and gossip.
+    pub fn recipients(&self) -> &BTreeSet<IpAddr> {
+        &self.recipients
+    }
+
+    /// The nodes that were heard and are not forgotten. Those that the file doesn't name are among
+    /// them for a day after a clean stop, so that a drain outlasts a reboot.
+    pub fn nodes(&self) -> impl Iterator<Item = (MemberId, &NodeRecord)> {
+        let records = self.records.iter().map(|(id, record)| (*id, record));
+        records.filter(|(_, record)| !record.is_forgotten())
+    }
+
+    /// The one of the [`nodes`](Self::nodes) with this id.
+    pub fn get(&self, id: MemberId) -> Option<&NodeRecord> {
+        self.records
+            .get(&id)
+            .filter(|record| !record.is_forgotten())
+    }
+
+    /// The nodes that were heard, and should run.
+    pub fn expected(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.records.values().filter(|record| record.is_expected())
+    }
+
+    /// The entries of the file at which no node was heard.
+    pub fn missing(&self) -> impl Iterator<Item = &Named> {
+        self.named.iter().filter(|named| named.is_missing)
+    }
+
+    /// The names that an operator's command can refer to. A name can occur twice.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let listed = self.named.iter().filter_map(|named| match &named.node {
+            NamedNode::Listed { name, .. } => Some(name.as_str()),
+            NamedNode::SeedAddress(_) | NamedNode::SeedName(_) => None,
+        });
+        listed.chain(self.nodes().map(|(_, record)| record.name.as_str()))
+    }
+
+    /// The entries of the file, those of `[cluster.nodes]` first.
+    pub fn entries(&self) -> &[Named] {
+        &self.named
+    }
+
+    /// The entries of the file that name a node.
+    pub fn entries_of(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
+        self.named
+            .iter()
+            .filter(|named| named.matches(&record.name, record.address))
+    }
+
+    /// The records for gossip: those of all absent nodes, with the tombstones.
+    pub fn absent(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.records
+            .values()
+            .filter(|record| record.absence.is_some())
+    }
+
+    /// The record with this id, also if it is a tombstone.
+    pub(super) fn record(&self, id: MemberId) -> Option<&NodeRecord> {
+        self.records.get(&id)
+    }
+}
