@@ -1,5 +1,6 @@
 //! Tests that generate their configuration and their events from a seed.
 
+mod age;
 mod beside_haproxy;
 mod seeds;
 mod status;
@@ -8,7 +9,8 @@ use crate::support::harness::Test;
 
 /// One test for each selected seed of each generator.
 pub(crate) fn tests() -> Vec<Test> {
-    let generators: &[seeds::Generator] = &[beside_haproxy::GENERATOR, status::GENERATOR];
+    let generators: &[seeds::Generator] =
+        &[age::GENERATOR, beside_haproxy::GENERATOR, status::GENERATOR];
     generators
         .iter()
         .flat_map(seeds::Generator::tests)

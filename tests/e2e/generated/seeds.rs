@@ -4,6 +4,7 @@
 
 use std::env;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use chinthe_lab::Sandbox;
 
@@ -12,6 +13,9 @@ use crate::support::scene::CHINTHE;
 
 /// The variable that replaces the fixed seeds: numbers and inclusive ranges, such as `7 100-399`.
 const SEEDS: &str = "CHINTHE_GENERATED_SEEDS";
+
+/// Enough for the test of age with 80 rounds.
+const TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// A test that takes a seed.
 pub(super) struct Generator {
@@ -29,7 +33,11 @@ impl Generator {
             Ok(list) => list.split_whitespace().flat_map(parse_range).collect(),
             Err(_) => self.fixed_seeds.to_vec(),
         };
-        let test = |seed| Test::seeded(self.path, self.body, seed).long();
+        let test = |seed| {
+            Test::seeded(self.path, self.body, seed)
+                .long()
+                .within(TIMEOUT)
+        };
         seeds.into_iter().map(test).collect()
     }
 }

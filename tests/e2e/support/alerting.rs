@@ -57,7 +57,12 @@ pub(crate) fn target(node: &str, host: &str) -> String {
 
 /// The series that the rules use, as if Prometheus had a network of its own to the node.
 pub(crate) fn scrape(node: &Node) -> Scrape {
-    let target = target(node.name(), node.name());
+    scrape_as(node, node.name())
+}
+
+/// [`scrape`] for a node whose name is not that of its machine.
+pub(crate) fn scrape_as(node: &Node, name: &str) -> Scrape {
+    let target = target(name, node.name());
     let text = node
         .metrics()
         .map_or_else(|_| "up 0".to_owned(), |text| text + "up 1");
