@@ -53,11 +53,11 @@ fn an_old_cluster_equals_a_fresh_one(sandbox: Sandbox, seed: u64) -> Outcome {
     lab.nodes().iter().try_for_each(Node::power_off)?;
 
     start(&lab, &plan.last)?;
-    let mut seen: Vec<(Instant, Facts)> = Vec::new();
+    let mut history: Vec<(Instant, Facts)> = Vec::new();
     let fresh = observe_until(&lab, &plan.last, |facts| {
-        seen.push((Instant::now(), facts.clone()));
+        history.push((Instant::now(), facts.clone()));
         // A running health check has a descriptor, so single observations differ.
-        let equal: Vec<_> = seen
+        let equal: Vec<_> = history
             .iter()
             .filter(|(_, earlier)| earlier == facts)
             .collect();

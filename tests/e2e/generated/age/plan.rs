@@ -122,16 +122,17 @@ impl Plan {
     }
 
     fn pick_younger_machine(&mut self) -> usize {
-        let machines = self.last.nodes.keys().copied();
-        self.random.pick(&Vec::from_iter(
-            machines.filter(|machine| *machine != OLDEST),
-        ))
+        let mut machines = self.running_machines();
+        machines.retain(|machine| *machine != OLDEST);
+        self.random.pick(&machines)
+    }
+
+    fn running_machines(&self) -> Vec<usize> {
+        self.last.nodes.keys().copied().collect()
     }
 
     fn run_anywhere(&mut self, words: String) {
-        let machine = self
-            .random
-            .pick(&Vec::from_iter(self.last.nodes.keys().copied()));
+        let machine = self.random.pick(&self.running_machines());
         self.steps.push(Step::Command(machine, words));
     }
 
@@ -156,7 +157,7 @@ impl Plan {
         self.steps.push(Step::PowerOff(old_machine));
         self.steps.push(Step::Await(self.last.clone()));
         let free = (0..MACHINES).filter(|machine| !self.last.nodes.contains_key(machine));
-        let machine = self.random.pick(&Vec::from_iter(free));
+        let machine = self.random.pick(&free.collect::<Vec<_>>());
         // A new node at the old address needs no step of the operator.
         if machine != old_machine && old_machine == self.last.seed {
             self.last.seed = machine;
