@@ -34,7 +34,7 @@ impl Cluster {
         self.witness.iter().any(|witness| witness == name)
     }
 
-    /// The entries of `nodes`, and then those of `seeds`.
+    /// The entries of `nodes`, and then those of `seeds` that have another address.
     pub fn named_nodes(&self) -> impl Iterator<Item = NamedNode> {
         let listed = self.nodes.iter().map(|(name, address)| NamedNode::Listed {
             name: name.clone(),
@@ -44,7 +44,12 @@ impl Cluster {
             Some(address) => NamedNode::SeedAddress(address.ip()),
             None => NamedNode::SeedName(seed.host()),
         });
-        listed.chain(seeds)
+        let is_listed = |seed: &NamedNode| {
+            self.nodes
+                .values()
+                .any(|address| seed.address() == Some(*address))
+        };
+        listed.chain(seeds.filter(move |seed| !is_listed(seed)))
     }
 
     /// Whether the file shows that `ip` is an address of a node.

@@ -44,7 +44,7 @@ impl Orphans {
             .retain(|id, _| node.members.get(*id).is_some());
         let mut before = std::mem::take(&mut self.own);
         for (target, entry) in node.overrides.iter() {
-            if entry.value.is_default() || has_target(node, vips, target) {
+            if entry.is_tombstone() || has_target(node, vips, target) {
                 continue;
             }
             let orphan = before.remove(&entry.stamp).unwrap_or_else(|| Orphan {

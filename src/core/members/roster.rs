@@ -163,9 +163,24 @@ impl Roster {
         roster
     }
 
-    /// Replaces the entries of the file.
+    /// Replaces the entries of the file. An absent node that the file drops or replaces leaves at once.
     pub(crate) fn reload(&mut self, settings: &Settings) {
         let before = std::mem::take(&mut self.named);
+        let is_kept = |old: &&Named| {
+            settings
+                .named_nodes
+                .iter()
+                .any(|new| old.node.is_same_node(new))
+        };
+        let kept: Vec<_> = before.iter().filter(is_kept).collect();
+        for record in self.records.values_mut().filter(|record| record.is_named) {
+            if !kept
+                .iter()
+                .any(|named| named.matches(&record.name, record.address))
+            {
+                record.forget();
+            }
+        }
         for node in &settings.named_nodes {
             let known = before.iter().find(|named| named.node == *node);
             self.named.push(known.cloned().unwrap_or_else(|| Named {
@@ -285,7 +300,8 @@ impl Roster {
         }
     }
 
-    /// Marks the records that the file names. An absent node that the file has dropped leaves at once.
+    /// Marks the records that the file names. An absent node also leaves if a seed's host name loses its
+    /// address.
     fn apply_file(&mut self) {
         for record in self.records.values_mut() {
             let mut entries = self.named.iter();
@@ -373,14 +389,8 @@ impl Roster {
             recipients.extend(addresses.filter(|address| !named.means_this_node(**address)));
         }
         for (id, record) in self.nodes() {
-            let is_recipient = if record.is_dead() {
-                // The file may have given a dead node's name to a machine at another address.
-                !self.entries_of(record).any(Named::is_listed)
-            } else {
-                // A stopping node needs advertisements until its last connection has ended.
-                members.get(id).is_some()
-            };
-            if is_recipient {
+            // A stopping node needs advertisements until its last connection has ended.
+            if record.is_dead() || members.get(id).is_some() {
                 recipients.insert(record.address);
             }
         }

@@ -76,6 +76,17 @@ impl NamedNode {
         }
     }
 
+    /// Whether two entries mean the same machine. In `[cluster.nodes]`, another name or another address
+    /// means a replacement.
+    pub fn is_same_node(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::SeedAddress(_), _) | (_, Self::SeedAddress(_)) => {
+                self.address() == other.address()
+            }
+            _ => self == other,
+        }
+    }
+
     /// Whether this entry is the seed with the host name `host`.
     pub fn is_seed_name(&self, host: &str) -> bool {
         matches!(self, Self::SeedName(name) if name == host)

@@ -414,10 +414,11 @@ impl<'a> ClusterReload<'a> {
 }
 
 /// Whether the running configuration lists a member and `new` doesn't. A node that gets another
-/// address counts as removed.
+/// address or name counts as removed.
 fn is_removed_by(new: &Config, member: &Member) -> bool {
     let mut new_entries = new.cluster.named_nodes();
-    !member.entries.is_empty() && new_entries.all(|entry| !member.entries.contains(&entry))
+    let is_kept = new_entries.any(|new| member.entries.iter().any(|old| old.is_same_node(&new)));
+    !member.entries.is_empty() && !is_kept
 }
 
 /// Returns the configuration digest of each node or, if any node has failed, a report with all

@@ -119,7 +119,7 @@ pub(crate) fn node_values(
     let admin = admin.map(|address| address.to_string());
     values.insert(ADMIN_ADDRESS.to_owned(), admin.unwrap_or_default());
     values.insert(ORPHANED.to_owned(), write(&core.orphaned_overrides()));
-    let absent = Vec::from_iter(core.roster().absent());
+    let absent: Vec<_> = core.roster().absent().collect();
     values.extend(write_slots(
         ABSENT,
         RECORD_SLOTS,

@@ -151,7 +151,7 @@ impl Search<'_> {
         let senders = core.members().only_multicast(*now);
         self.found
             .extend(senders.map(|(_, sender)| only_multicast(own_name, sender.name())));
-        let mut expected = Vec::from_iter(core.roster().expected());
+        let mut expected: Vec<_> = core.roster().expected().collect();
         expected.sort_by_key(|record| &record.name);
         for record in expected {
             let member = record.name.clone();

@@ -68,10 +68,8 @@ impl TestNode {
 
     fn assert_roster(&self, expected: &[&str], recipients: &[u8]) {
         let roster = self.core.roster();
-        assert_eq!(
-            Vec::from_iter(roster.expected().map(|record| &record.name)),
-            expected
-        );
+        let names: Vec<_> = roster.expected().map(|record| &record.name).collect();
+        assert_eq!(names, expected);
         assert_eq!(
             *roster.recipients(),
             recipients.iter().map(|host| address(*host).ip()).collect()
@@ -137,6 +135,25 @@ fn a_node_that_the_file_drops_leaves_at_once_unless_it_runs() {
     node.reload(file(&[], &["a"]));
     node.assert_roster(&["ha3", "ha4"], &[3, 4]);
     assert!(node.core.members().get(MemberId(2)).is_none());
+}
+
+#[test]
+fn a_dead_node_leaves_when_the_file_gives_its_entry_another_name_or_address() {
+    let listing = |name: &str, host| Settings {
+        named_nodes: vec![NamedNode::Listed {
+            name: name.into(),
+            address: address(host).ip(),
+        }],
+        ..file(&[], &["a"])
+    };
+    for (name, host) in [("ha9", 2), ("ha2", 9)] {
+        let mut node = TestNode::holding(listing("ha2", 2));
+        node.receive_from(2, 2, |_| ());
+        node.skip(MINUTE);
+        node.reload(listing(name, host));
+        node.assert_roster(&[], &[host]);
+        assert_eq!(node.core.roster().missing().count(), 1);
+    }
 }
 
 #[test]
