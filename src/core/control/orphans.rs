@@ -3,6 +3,9 @@
 //! An override is *orphaned* on a node whose file lacks its backend, service or VIP, or whose roster
 //! lacks its node. It ends when it is orphaned on each node that has run since then. So one node with
 //! another file ends none, even while the others restart, and a node that was dead before delays nothing.
+//!
+//! Silent nodes may be the other side of a partition. So overrides end only while more nodes run than
+//! are silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -82,12 +85,19 @@ impl Orphans {
             orphan
                 .kept_by
                 .retain(|id| node.roster.get(*id).is_some_and(NodeRecord::is_expected));
-            if orphan.kept_by.is_empty() && now >= orphan.earliest_end {
+            if orphan.kept_by.is_empty() && now >= orphan.earliest_end && is_larger_side(node, now)
+            {
                 ends.push((orphan.target.clone(), orphan.entry.end()));
             }
         }
         ends
     }
+}
+
+fn is_larger_side(node: &NodeState, now: Time) -> bool {
+    let running = 1 + node.members.alive_or_suspect(now).count();
+    let silent = node.roster.expected().filter(|record| record.is_dead());
+    running > silent.count()
 }
 
 /// Whether this node's file has the backend or VIP, or its roster the node.

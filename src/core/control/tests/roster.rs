@@ -243,11 +243,13 @@ fn the_roster_has_a_limited_size() {
 }
 
 #[test]
-fn a_drain_ends_with_its_backend_although_nodes_are_dead_and_an_old_copy_arrives() {
+fn a_drain_ends_with_its_backend_although_a_minority_is_dead_and_an_old_copy_arrives() {
     let mut node = survivor();
     node.reload(file(&[2, 3], &["a", "blue"]));
     node.drain(blue());
     node.reload(file(&[2, 3], &["a"]));
+    assert!(node.has_drain(), "this node may be the one that is cut off");
+    node.receive_from(2, 2, |last| last.config = file(&[], &["a"]).config);
     node.reload(file(&[2, 3], &["a", "blue"]));
     node.drain(blue());
     assert!(!node.has_drain());
@@ -258,6 +260,7 @@ fn one_node_with_another_file_ends_no_drain_even_while_it_is_alone() {
     let [mut node, mut other] = [(); 2].map(|()| TestNode::holding(file(&[2], &["a"])));
     node.drain(blue());
     node.receive_from(2, 2, |_| ());
+    node.receive_from(2, 2, |last| last.leaving = true);
     node.skip(DAY);
     assert!(node.has_drain());
     other.drain(blue());
@@ -271,7 +274,8 @@ fn one_node_with_another_file_ends_no_drain_even_while_it_is_alone() {
 
 #[test]
 fn the_drain_of_a_node_outlasts_its_reboot_and_ends_when_it_is_forgotten() {
-    let mut node = survivor();
+    let mut node = TestNode::holding(file(&[], &["a"]));
+    node.receive_from(5, 5, |last| last.leaving = true);
     node.drain(OverrideTarget::Node { node: "ha5".into() });
     node.skip(MINUTE);
     assert!(node.has_drain());
