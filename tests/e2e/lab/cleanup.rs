@@ -54,7 +54,8 @@ impl Running {
             .spawn()?;
         let lines = outer
             .stdout
-            .take()
+            // The pipe stays open, because the lab prints further lines.
+            .as_mut()
             .map(BufReader::new)
             .into_iter()
             .flat_map(BufRead::lines);
