@@ -37,6 +37,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         shares.map(|(name, shares)| Finding::ok(format!("the shares of `{name}`: {shares}"))),
     );
     for problem in &status.problems {
+        // The daemon reads the rules only every few seconds, so it may not know of a repair yet.
+        let is_about_own_rules = problem.nodes.iter().all(|node| *node == status.node)
+            && matches!(
+                problem.kind,
+                ProblemKind::ForwardingBlocked | ProblemKind::ForwardingUncertain
+            );
+        if is_about_own_rules && case.ruleset().is_listed {
+            continue;
+        }
         let message = format!("the daemon reports: {}", problem.message);
         let mut finding = Finding::from(ProblemText {
             message,

@@ -1,17 +1,17 @@
 //! Whether the kernel and the firewall forward connections, for services with `forward = "kernel"`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
+use super::admission::{Obstacle, Walk, obstacles};
+use super::packet::Answer;
 use super::ruleset::{Position, Ruleset, run};
-use super::sources::{self, Limit, iptables_for};
+use super::sources::{self, Limit};
 use super::{Case, Finding, backends, commands_hint};
 use chinthe_config::{Failure, Service};
-use chinthe_privileged::forwarding::{
-    Admission, ForwardFirewall, Manager, Obstruction, missing_for,
-};
+use chinthe_privileged::forwarding::missing_for;
 use chinthe_report::status::Problem;
 
 /// The rule that admits both directions of all connections with DNAT.
@@ -41,15 +41,12 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
     if services.is_empty() {
         return Vec::new();
     }
-    let mut firewall = match ForwardFirewall::read() {
-        Ok(firewall) => firewall,
-        Err(error) => {
-            return vec![Finding::skipped(
-                format!("the firewall's rules for forwarded packets: {error}"),
-                "run `chinthe doctor` as root",
-            )];
-        }
-    };
+    if !rustix::process::geteuid().is_root() {
+        return vec![Finding::skipped(
+            "only root can read the firewall's rules for forwarded packets",
+            "run `sudo chinthe doctor`",
+        )];
+    }
     let ruleset = case.ruleset();
     let mut findings = Vec::new();
     let mut is_obstructed = false;
@@ -63,17 +60,15 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
             .collect();
         let paths = sources::paths(case, ruleset, service, &addresses);
         findings.extend(sources::check(ruleset, &service.name, &paths));
-        for obstruction in
-            firewall.obstructions(&case.config, &case.identity.name, service, addresses)
-        {
+        for (name, obstruction) in obstructions(ruleset, &paths) {
             is_obstructed = true;
             let service = service.name.clone();
-            let chain = obstruction.chain.name.clone();
+            let chain = name.to_owned();
             let mut affected = paths
                 .iter()
                 .filter(|path| obstruction.backends.contains(&path.backend));
-            let problem = match obstruction.admission {
-                Admission::Dropped => Problem::ForwardingBlocked { service, chain },
+            let problem = match obstruction.obstacles.iter().map(|one| one.answer).min() {
+                Some(Answer::No) => Problem::ForwardingBlocked { service, chain },
                 // A rule that admits all clients would undo the operator's limit.
                 _ if affected.all(sources::Path::is_limited_on_purpose) => {
                     findings.push(Finding::note(
@@ -87,44 +82,82 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
             findings.push(Finding {
                 hint: commands_hint(
                     "to admit them from all sources",
-                    &commands(ruleset, &obstruction),
+                    &commands(ruleset, name, &obstruction),
                 ),
                 ..case.finding(&problem)
             });
         }
     }
-    if !is_obstructed {
+    if !is_obstructed && ruleset.is_listed {
         findings.push(Finding::ok(
-            "no chain of the firewall drops the forwarded clients by default",
+            "no forward chain of the firewall drops the forwarded clients",
         ));
     }
     findings
 }
 
+/// The packets that one forward chain drops or may drop, and their backends.
+#[derive(Default)]
+struct Obstruction<'a> {
+    obstacles: Vec<Obstacle<'a>>,
+    backends: BTreeSet<SocketAddr>,
+}
+
+impl<'a> Obstruction<'a> {
+    /// The rule before which a new rule has to be; `None` if it can be the last one of the chain.
+    fn final_rule(&self, ruleset: &'a Ruleset) -> Option<&'a Position> {
+        let rules = self
+            .obstacles
+            .iter()
+            .filter_map(|one| Walk::past_blocklists(ruleset, one.packet).final_rule(one.chain));
+        rules.min_by_key(|rule| rule.line)
+    }
+}
+
+/// The obstructions on the paths, by the name of their chain.
+fn obstructions<'a>(
+    ruleset: &'a Ruleset,
+    paths: &[sources::Path<'a>],
+) -> BTreeMap<&'a str, Obstruction<'a>> {
+    let mut by_chain = BTreeMap::<_, Obstruction<'_>>::new();
+    for path in paths {
+        for obstacle in obstacles(ruleset, &path.request) {
+            let obstruction = by_chain.entry(obstacle.chain).or_default();
+            obstruction.obstacles.push(obstacle);
+            obstruction.backends.insert(path.backend);
+        }
+    }
+    by_chain
+}
+
 /// The commands for permanent rules that admit the clients, and a comment on how to limit them.
-fn commands(ruleset: &Ruleset, obstruction: &Obstruction<'_>) -> Vec<String> {
+fn commands(ruleset: &Ruleset, chain: &str, obstruction: &Obstruction<'_>) -> Vec<String> {
     let Some(&example) = obstruction.backends.first() else {
         return Vec::new();
     };
-    let chain = &obstruction.chain.name;
-    let backends = BTreeSet::from_iter(&obstruction.backends);
-    let final_rule = sources::final_rule(ruleset, chain);
-    let is_of_iptables = ruleset.is_of_iptables(chain);
-    let mut commands = match obstruction.chain.manager {
-        Manager::Ufw => ufw_commands(&backends),
-        Manager::Firewalld => firewalld_commands(&backends),
-        Manager::Docker if final_rule.is_none() => docker_commands(iptables_for(example)),
-        _ if is_of_iptables => iptables_commands(iptables_for(example), final_rule),
-        _ => nftables_commands(chain, final_rule),
+    let final_rule = obstruction.final_rule(ruleset);
+    let (table, _) = chain.rsplit_once(' ').unwrap_or_default();
+    let has_chains_of = |program| {
+        let prefix = format!("{table} {program}");
+        ruleset.chains.keys().any(|name| name.starts_with(&prefix))
+    };
+    let mut commands = match ruleset.chains[chain].iptables {
+        Some(_) if has_chains_of("ufw") => ufw_commands(&obstruction.backends),
+        Some(program) if has_chains_of("DOCKER") && final_rule.is_none() => {
+            docker_commands(program)
+        }
+        Some(program) => iptables_commands(program, table, final_rule),
+        None if table.ends_with(" firewalld") => firewalld_commands(&obstruction.backends),
+        None => nftables_commands(chain, obstruction, final_rule),
     };
     commands.push("# To limit the sources, for each backend:".into());
     commands.extend(sources::example(ruleset, chain, example, Limit::Allowlist));
     commands
 }
 
-fn ufw_commands(backends: &BTreeSet<&SocketAddr>) -> Vec<String> {
+fn ufw_commands(backends: &BTreeSet<SocketAddr>) -> Vec<String> {
     let status = run("ufw", &["status", "numbered"]).unwrap_or_default();
-    let allow = |backend: &&SocketAddr| {
+    let allow = |backend: &SocketAddr| {
         let all = if backend.is_ipv4() {
             "Anywhere"
         } else {
@@ -149,7 +182,7 @@ fn ufw_commands(backends: &BTreeSet<&SocketAddr>) -> Vec<String> {
     backends.iter().map(allow).collect()
 }
 
-fn firewalld_commands(backends: &BTreeSet<&SocketAddr>) -> Vec<String> {
+fn firewalld_commands(backends: &BTreeSet<SocketAddr>) -> Vec<String> {
     let policy = "sudo firewall-cmd --permanent --policy=chinthe";
     let mut commands = vec![
         "sudo firewall-cmd --permanent --new-policy=chinthe || true".to_owned(),
@@ -176,7 +209,8 @@ fn docker_commands(iptables: &str) -> Vec<String> {
     ]
 }
 
-fn iptables_commands(iptables: &str, final_rule: Option<&Position>) -> Vec<String> {
+fn iptables_commands(iptables: &str, table: &str, final_rule: Option<&Position>) -> Vec<String> {
+    let table = table.rsplit(' ').next().unwrap_or_default();
     let position = match final_rule {
         Some(Position { chain, number, .. }) => {
             let name = chain.rsplit(' ').next().unwrap_or_default();
@@ -191,10 +225,17 @@ fn iptables_commands(iptables: &str, final_rule: Option<&Position>) -> Vec<Strin
     } else {
         SAVE_BY_HAND.into()
     };
-    vec![format!("sudo {iptables} {position} {IPTABLES_RULE}"), save]
+    vec![
+        format!("sudo {iptables} -t {table} {position} {IPTABLES_RULE}"),
+        save,
+    ]
 }
 
-fn nftables_commands(chain: &str, final_rule: Option<&Position>) -> Vec<String> {
+fn nftables_commands(
+    chain: &str,
+    obstruction: &Obstruction<'_>,
+    final_rule: Option<&Position>,
+) -> Vec<String> {
     let command = match final_rule {
         Some(Position { chain, number, .. }) => {
             format!("insert rule {chain} index {} {NFTABLES_RULE}", number - 1)
@@ -205,7 +246,7 @@ fn nftables_commands(chain: &str, final_rule: Option<&Position>) -> Vec<String> 
     let save_in = |file: &str| {
         let saved = Ruleset::of_nftables(&fs::read_to_string(file).ok()?);
         saved.chains.get(chain)?;
-        match (final_rule, sources::final_rule(&saved, chain)) {
+        match (final_rule, obstruction.final_rule(&saved)) {
             (None, None) => Some(format!("echo '{command}' | sudo tee -a {file}")),
             // A new line would change the line numbers in the commands for other chains.
             (Some(_), Some(Position { line, .. })) => Some(format!(

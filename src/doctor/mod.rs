@@ -17,10 +17,13 @@
 //! | `forwarding` | whether the kernel and the firewall forward connections, and for which `sources`, by its `ruleset` |
 //! | `daemon` | what a running daemon reports |
 //!
-//! Each module has a function that takes the [`Case`] and returns its findings. All of them run at
+//! `admission` follows a packet through the ruleset, for all questions about the firewall.
+//!
+//! Each module of the table has a function that takes the [`Case`] and returns its findings. All of them run at
 //! the same time, after `peers`, whose answers show which node holds a VIP.
 
 mod access;
+mod admission;
 mod backends;
 mod beacons;
 mod daemon;

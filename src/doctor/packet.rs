@@ -68,8 +68,8 @@ impl<'a> Packet<'a> {
 
     pub(super) fn reply(&self) -> Self {
         Self {
-            source: Source::Address(self.address().ip()),
-            interface: None,
+            source: Source::Address(self.destination.unwrap_or(self.address()).ip()),
+            interface: self.exit,
             exit: self.interface,
             destination: None,
             step: Step::Reply,
@@ -152,7 +152,8 @@ impl<'a> Packet<'a> {
                 "original" => self.step != Step::Reply,
                 "reply" => self.step == Step::Reply,
                 "dnat" => !self.is_local,
-                "related" | "invalid" | "untracked" | "snat" => false,
+                "snat" => !self.is_local && self.step != Step::First,
+                "related" | "invalid" | "untracked" => false,
                 _ => return None,
             },
         })

@@ -232,12 +232,6 @@ impl Ruleset {
         ruleset
     }
 
-    /// Whether `iptables-save` has listed the chain with this name.
-    pub(super) fn is_of_iptables(&self, name: &str) -> bool {
-        let chain = self.chains.get(name);
-        chain.is_some_and(|chain| chain.iptables.is_some())
-    }
-
     fn add_iptables(&mut self, family: &str, program: &'static str, listing: &str) {
         let variant = if listing.contains("(nf_tables)") {
             ""

@@ -7,15 +7,13 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use super::packet::{Answer, Packet, network};
-use super::ruleset::{Condition, Field, Position, Rule, Ruleset, Verdict};
+use super::admission::{Walk, packets_at};
+use super::packet::{Answer, Packet, Source, network};
+use super::ruleset::{Condition, Field, Rule, Ruleset, Verdict};
 use super::{Case, Finding, Level};
 use chinthe_config::Service;
 use chinthe_core::paths::addresses_at;
 use chinthe_privileged::forwarding::exit_towards;
-
-/// The kernel's limit for nested jumps.
-const MAX_DEPTH: usize = 16;
 
 impl Packet<'_> {
     /// Whether a rule applies if the source fits, and its condition for the source. Another
@@ -52,29 +50,20 @@ struct Sources<'a> {
     has_rule_for_port: bool,
     /// Whether the chains drop the sources that no rule names.
     drops_others: Answer,
-    /// An earlier rule of the current base chain may have accepted all sources.
-    may_have_accepted: bool,
     /// The last base chain that keeps a source out.
     chain: &'a str,
 }
 
 impl<'a> Sources<'a> {
-    fn at_hook(ruleset: &'a Ruleset, hook: &str, packet: &Packet<'_>) -> Self {
+    fn at_hook(ruleset: &'a Ruleset, hook: &str, packet: &Packet<'a>) -> Self {
         let mut sources = Self::default();
-        let is_ipv4 = packet.frontend.is_some_and(|address| address.is_ipv4());
-        let other_family = if is_ipv4 { "ip6 " } else { "ip " };
         for (name, chain) in &ruleset.chains {
-            let is_for_ip = name.starts_with("ip") || name.starts_with("inet ");
-            if chain.hook.as_deref() != Some(hook) || !is_for_ip || name.starts_with(other_family) {
+            let is_passed =
+                !packets_at(name, chain, packet).is_empty() && !name.starts_with("bridge ");
+            if chain.hook.as_deref() != Some(hook) || !is_passed {
                 continue;
             }
-            let mut own = Self::default();
-            match own.collect(ruleset, name, packet, Answer::Yes, 0) {
-                Some((Verdict::Accept, _)) => {}
-                Some((Verdict::Drop, _)) => own.drop_others(Answer::Yes),
-                _ if chain.drops_by_default => own.drop_others(Answer::Yes),
-                _ => {}
-            }
+            let own = Self::of_chain(ruleset, name, packet);
             if own.drops_others != Answer::No || !own.blocked.is_empty() {
                 sources.chain = name;
                 sources.drops_others = sources.drops_others.max(own.drops_others);
@@ -86,82 +75,49 @@ impl<'a> Sources<'a> {
         sources
     }
 
-    /// Collects the sources of a chain up to its final rule, which is the first one that decides
-    /// for all sources. Returns that rule's verdict and position.
-    fn collect(
-        &mut self,
-        ruleset: &'a Ruleset,
-        chain: &str,
-        packet: &Packet<'_>,
-        is_reached: Answer,
-        depth: usize,
-    ) -> Option<(&'a Verdict, &'a Position)> {
-        let chain = ruleset.chains.get(chain).filter(|_| depth < MAX_DEPTH)?;
-        // Rules that only log belong to the rule after them.
-        for rules in chain.rules.split_inclusive(|rule| rule.verdict.is_some()) {
-            let rule = rules.last()?;
-            let mut position = &rules.first()?.position;
-            let mut verdict = rule.verdict.as_ref()?;
+    /// The sources of the rules that a client reaches in a base chain, if no rule names that client.
+    fn of_chain(ruleset: &'a Ruleset, name: &str, packet: &Packet<'a>) -> Self {
+        let mut sources = Self::default();
+        let mut walk = Walk::past_blocklists(ruleset, *packet);
+        let answer = walk.chain(name).answer(&ruleset.chains[name]);
+        if answer == Answer::No {
+            sources.drops_others = Answer::Yes;
+        }
+        while let Some(rule) = walk.reached.pop() {
             let (applies, source) = packet.meets_rule(rule);
-            let certainty = applies.min(is_reached);
-            if applies == Answer::No {
+            if applies == Answer::No || rule.verdict.is_none() {
                 continue;
             }
-            if let Verdict::Jump(next) | Verdict::Goto(next) = verdict {
-                match self.collect(ruleset, next, packet, certainty, depth + 1) {
-                    Some(end @ (Verdict::Accept | Verdict::Drop, _)) => (verdict, position) = end,
-                    _ if matches!(verdict, Verdict::Goto(_)) => verdict = &Verdict::Return,
-                    _ => continue,
+            let Some(source) = source else {
+                // A rule that drops malformed packets, for example, is no limit of the sources.
+                let may_select = rule.may_depend_on_client || rule.verdict != Some(Verdict::Drop);
+                if answer == Answer::Unknown && applies == Answer::Unknown && may_select {
+                    sources.drops_others = Answer::Unknown;
                 }
+                continue;
+            };
+            let effect = walk.effect(rule);
+            let admits = effect.accepts || effect.returns;
+            if !admits && !effect.always_drops() {
+                continue;
             }
-            let named = source
-                .iter()
-                .flat_map(|source| &source.values)
-                .map(String::as_str);
-            let is_negated = source.map(|source| source.is_negated);
-            match (verdict, is_negated) {
-                (_, None) if applies == Answer::Yes => return Some((verdict, position)),
-                (Verdict::Drop, Some(false)) if certainty == Answer::Yes => {
-                    self.blocked.extend(named);
-                }
-                (Verdict::Drop, Some(true)) => {
-                    self.allowed.extend(named);
-                    self.drop_others(certainty);
-                }
-                (Verdict::Drop, None) if !rule.may_depend_on_client => {}
-                (Verdict::Drop, _) => self.drop_others(Answer::Unknown),
-                (_, Some(false)) => {
-                    self.allowed.extend(named);
-                    self.has_rule_for_port |= rule.has_port();
-                }
-                (_, Some(true)) if certainty == Answer::Yes => {
-                    self.blocked.extend(named);
-                    self.may_have_accepted = true;
-                }
-                _ => self.may_have_accepted = true,
+            let named = source.values.iter().map(String::as_str);
+            if admits != source.is_negated {
+                sources.allowed.extend(named);
+                sources.has_rule_for_port |= rule.has_port();
+            } else if applies == Answer::Yes {
+                sources.blocked.extend(named);
+            }
+            if applies == Answer::Unknown && !admits {
+                sources.drops_others = sources.drops_others.max(Answer::Unknown);
             }
         }
-        None
-    }
-
-    fn drop_others(&mut self, certainty: Answer) {
-        let certainty = if self.may_have_accepted {
-            Answer::Unknown
-        } else {
-            certainty
-        };
-        self.drops_others = self.drops_others.max(certainty);
+        sources
     }
 
     fn has_allowlist(&self) -> bool {
         self.drops_others == Answer::Yes && !self.allowed.is_empty()
     }
-}
-
-/// The rule of a forward chain before which a new rule has to be; `None` if it can be the last one.
-pub(super) fn final_rule<'a>(ruleset: &'a Ruleset, chain: &str) -> Option<&'a Position> {
-    let end = Sources::default().collect(ruleset, chain, &Packet::default(), Answer::Yes, 0);
-    end.map(|(_, position)| position)
 }
 
 /// The two ways to limit the sources.
@@ -175,6 +131,8 @@ pub(super) enum Limit {
 pub(super) struct Path<'a> {
     frontend: SocketAddr,
     pub(super) backend: SocketAddr,
+    /// The first packet of any client, after DNAT.
+    pub(super) request: Packet<'a>,
     input: Sources<'a>,
     forward: Sources<'a>,
 }
@@ -182,8 +140,8 @@ pub(super) struct Path<'a> {
 impl<'a> Path<'a> {
     fn new(
         ruleset: &'a Ruleset,
-        interface: Option<&str>,
-        exit: Option<&str>,
+        interface: Option<&'a str>,
+        exit: Option<&'a str>,
         frontend: SocketAddr,
         backend: SocketAddr,
     ) -> Self {
@@ -198,15 +156,24 @@ impl<'a> Path<'a> {
         Self {
             frontend,
             backend,
+            request: Packet {
+                source: Source::Any,
+                ..packet_to(backend)
+            },
             input: Sources::at_hook(ruleset, "input", &packet_to(frontend)),
             forward: Sources::at_hook(ruleset, "forward", &packet_to(backend)),
         }
     }
 
-    /// Whether `forward` allows sources for this service, and not only for others, such as a VPN.
+    /// Whether `forward` has only a blocklist, or allows sources for this service, and not only for
+    /// others, such as a VPN.
     pub(super) fn is_limited_on_purpose(&self) -> bool {
         let is_repeated = |source: &&str| covers(&self.input.allowed, source);
-        self.forward.has_rule_for_port || self.forward.allowed.iter().any(is_repeated)
+        let has_only_blocklist =
+            self.forward.drops_others == Answer::No && !self.forward.blocked.is_empty();
+        has_only_blocklist
+            || self.forward.has_rule_for_port
+            || self.forward.allowed.iter().any(is_repeated)
     }
 
     /// The limit of `input` that `forward` lacks or may lack, with its description. `is_private`:
@@ -253,7 +220,7 @@ impl<'a> Path<'a> {
 
 /// The paths from each frontend of a service to each of its `backends` with the same IP version.
 pub(super) fn paths<'a>(
-    case: &Case,
+    case: &'a Case,
     ruleset: &'a Ruleset,
     service: &Service,
     backends: &[SocketAddr],
@@ -314,14 +281,14 @@ pub(super) fn example(
 ) -> Vec<String> {
     let ip = backend.ip();
     let port = backend.port();
-    let is_of_iptables = ruleset.is_of_iptables(chain);
+    let iptables = ruleset.chains.get(chain).and_then(|chain| chain.iptables);
     let table = if chain.contains(" legacy ") {
         "ip legacy filter"
     } else {
         "ip filter"
     };
     let filter_chain = |name| ruleset.chains.get(&format!("{table} {name}"));
-    let is_of_ufw = is_of_iptables && filter_chain("ufw-user-forward").is_some();
+    let is_of_ufw = iptables.is_some() && filter_chain("ufw-user-forward").is_some();
     let is_allowlist = limit == Limit::Allowlist;
     let mut lines = Vec::new();
     if is_of_ufw {
@@ -335,8 +302,7 @@ pub(super) fn example(
         } else {
             lines.push(format!("sudo ufw route prepend deny from NETWORK {to}"));
         }
-    } else if is_of_iptables {
-        let iptables = iptables_for(backend);
+    } else if let Some(iptables) = iptables {
         let insert = format!("sudo {iptables} -I FORWARD -d {ip} -p tcp --dport {port}");
         if is_allowlist {
             // iptables can't negate a list of networks.
@@ -365,14 +331,6 @@ pub(super) fn example(
         lines.push("Add this limit to your firewall's file, or it ends at the next boot.".into());
     }
     lines.iter().map(|line| format!("#   {line}")).collect()
-}
-
-pub(super) fn iptables_for(backend: SocketAddr) -> &'static str {
-    if backend.is_ipv4() {
-        "iptables"
-    } else {
-        "ip6tables"
-    }
 }
 
 /// Whether `source` is one of `sources`, or a part of one.

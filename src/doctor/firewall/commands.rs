@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 
-use super::admission::{Obstacle, Walk};
+use crate::doctor::admission::{Obstacle, Walk};
 use crate::doctor::packet::Step;
 use crate::doctor::ruleset::{Ruleset, Verdict, run};
 
@@ -154,7 +154,7 @@ fn ufw_chain(input: &str) -> String {
 /// Whether a rule of `chain` surely drops the packet, so that an appended rule would be too late.
 fn is_denied(ruleset: &Ruleset, chain: &str, obstacle: &Obstacle<'_>) -> bool {
     let outcomes = Walk::past_blocklists(ruleset, obstacle.packet).chain(chain);
-    outcomes.drops && !outcomes.accepts && !outcomes.returns
+    outcomes.always_drops()
 }
 
 fn ufw_commands(ruleset: &Ruleset, obstacles: &[Obstacle<'_>]) -> Vec<String> {

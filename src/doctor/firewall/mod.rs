@@ -4,7 +4,6 @@
 //! [`Ruleset`], whichever program has written it. Only yes is `ok`; no is an error, and unknown a
 //! note. The path checks of a running cluster find the remaining faults.
 
-mod admission;
 mod commands;
 #[cfg(test)]
 mod kernel_tests;
@@ -12,8 +11,8 @@ mod kernel_tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use self::admission::{Obstacle, obstacles};
 use self::commands::{FrontEnds, Tool, list_ports};
+use super::admission::{Obstacle, obstacles};
 use super::packet::{Answer, Packet, Source};
 use super::ruleset::Ruleset;
 use super::{Case, Finding, Level, commands_hint};

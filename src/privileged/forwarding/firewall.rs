@@ -1,4 +1,5 @@
-//! Whether the host's firewall admits the clients that the kernel forwards.
+//! Whether the host's firewall admits the clients that the kernel forwards: the estimate of a running
+//! node, which may not start the programs that list the rules.
 //!
 //! This is no interpreter of rulesets. It takes each forward chain that drops by default, and looks
 //! for one rule that accepts a client's first packet, and one that accepts the backend's reply. It
@@ -7,11 +8,10 @@
 //! packets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::netlink::forward_rules::{
-    self, Condition, DroppingChain, ESTABLISHED, Field, NEW, TRANSLATED,
+    Condition, DroppingChain, ESTABLISHED, Field, NEW, TRANSLATED,
 };
 use crate::netlink::octets;
 use chinthe_config::identity::{Host, ThisHost};
@@ -128,8 +128,6 @@ pub struct Obstruction<'a> {
     pub chain: &'a DroppingChain,
     /// The worst result among the affected backends.
     pub admission: Admission,
-    /// The addresses of the affected backends.
-    pub backends: Vec<SocketAddr>,
 }
 
 /// The forward chains of this host that drop by default.
@@ -143,12 +141,6 @@ pub struct ForwardFirewall {
 }
 
 impl ForwardFirewall {
-    /// Reads the forward chains from the kernel, which needs `CAP_NET_ADMIN`. Chains of
-    /// iptables-legacy are not visible.
-    pub fn read() -> io::Result<Self> {
-        forward_rules::dropping_chains().map(Self::new)
-    }
-
     /// Builds the firewall's model from chains that the forwarder has reported.
     pub fn new(chains: Vec<DroppingChain>) -> Self {
         let mut firewall = Self {
@@ -215,10 +207,8 @@ impl ForwardFirewall {
                     let obstruction = found.entry(index).or_insert(Obstruction {
                         chain: &self.chains[index],
                         admission,
-                        backends: Vec::new(),
                     });
                     obstruction.admission = obstruction.admission.min(admission);
-                    obstruction.backends.push(backend);
                 }
             }
         }

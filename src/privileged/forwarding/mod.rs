@@ -47,7 +47,7 @@ use crate::launcher::channel::{Channel, Received, decode};
 use crate::launcher::{Launcher, Role, run_as};
 use crate::netlink::SpareOwner;
 
-pub use crate::netlink::forward_rules::{DroppingChain, Manager};
+pub use crate::netlink::forward_rules::DroppingChain;
 
 pub use self::firewall::{Admission, ForwardFirewall, Obstruction, exit_towards};
 pub use self::settings::{conntrack_setting, missing_for};

@@ -23,24 +23,11 @@ pub(crate) const ESTABLISHED: u32 = 1 << 1;
 pub(crate) const NEW: u32 = 1 << 3;
 pub(crate) const TRANSLATED: u32 = 1 << 4 | 1 << 5;
 
-/// The firewall program that has created a chain, guessed from the names of the chains.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants are names of programs")]
-pub enum Manager {
-    Ufw,
-    Firewalld,
-    Docker,
-    Iptables,
-    Nftables,
-}
-
 /// A forward chain that drops all packets that no rule accepts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppingChain {
     /// Family, table and chain, as `nft` takes them.
     pub name: String,
-    /// The program that manages the chain. A permanent rule has to be added with its commands.
-    pub manager: Manager,
     /// The table's address family: the kernel's number for `inet`, `ip` or `ip6`.
     pub(crate) family: u8,
     /// For each rule that accepts packets: the conditions of the jumps that lead to it, followed by
@@ -108,7 +95,7 @@ pub(crate) fn dropping_chains() -> io::Result<Vec<DroppingChain>> {
             };
             dropping.push(DroppingChain {
                 name: format!("{family} {} {}", chain.table, chain.name),
-                manager: search.manager(),
+
                 family: chain.family,
                 accepting: search.found,
             });
@@ -148,7 +135,7 @@ pub fn published_ports() -> io::Result<Vec<RangeInclusive<u16>>> {
 struct Search<'a> {
     wanted: Action,
     base: &'a Chain,
-    visited: Vec<String>,
+    visited_chains: usize,
     /// The conditions of each rule that has the action.
     found: Vec<Vec<Condition>>,
 }
@@ -158,7 +145,7 @@ impl<'a> Search<'a> {
         Self {
             wanted,
             base,
-            visited: Vec::new(),
+            visited_chains: 0,
             found: Vec::new(),
         }
     }
@@ -168,11 +155,11 @@ impl<'a> Search<'a> {
     /// that ends the chain, if there is one.
     fn read(&mut self, name: &str, outer: &[Condition]) -> io::Result<Action> {
         let unread = [outer, &[Condition::Unknown]].concat();
-        if self.visited.len() >= MAX_VISITED_CHAINS || self.found.len() >= MAX_FOUND_RULES {
+        if self.visited_chains >= MAX_VISITED_CHAINS || self.found.len() >= MAX_FOUND_RULES {
             self.found.push(unread);
             return Ok(Action::Continue);
         }
-        self.visited.push(name.to_owned());
+        self.visited_chains += 1;
         let rules = self.base.rules_of(name)?;
         for rule in &rules {
             let (conditions, action) = read_rule(rule);
@@ -192,19 +179,6 @@ impl<'a> Search<'a> {
             self.found.push(unread);
         }
         Ok(Action::Continue)
-    }
-
-    fn manager(&self) -> Manager {
-        let has = |prefix| self.visited.iter().any(|name| name.starts_with(prefix));
-        match (&*self.base.table, &*self.base.name) {
-            ("firewalld", _) => Manager::Firewalld,
-            ("filter", "FORWARD") if has("ufw") => Manager::Ufw,
-            ("filter", "FORWARD") if has("DOCKER") => Manager::Docker,
-            ("filter", "FORWARD") if i32::from(self.base.family) != libc::NFPROTO_INET => {
-                Manager::Iptables
-            }
-            _ => Manager::Nftables,
-        }
     }
 }
 

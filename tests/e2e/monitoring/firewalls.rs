@@ -62,13 +62,18 @@ fn chain(policy: &str, rules: &str) -> String {
     )
 }
 
-/// The level of `doctor`'s finding about the forwarded clients, and the first command of its hint.
-fn finding(node: &Node) -> Result<(String, String), Box<dyn std::error::Error>> {
+fn doctor(node: &Node) -> Result<String, Box<dyn std::error::Error>> {
     let report = node
         .command()
         .args(["doctor", "--node", node.name(), "--config"])
         .arg(node.config())
         .exit_with(&[0, 1])?;
+    Ok(report)
+}
+
+/// The level of `doctor`'s finding about the forwarded clients, and the first command of its hint.
+fn finding(node: &Node) -> Result<(String, String), Box<dyn std::error::Error>> {
+    let report = doctor(node)?;
     let mut lines = report
         .lines()
         .skip_while(|line| !line.contains("forwarded clients"));
@@ -101,7 +106,12 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
         )
     };
     for (rules, expected) in [
-        (chain("accept", "ip saddr 192.0.2.1 drop"), "ok"),
+        (chain("accept", "ip saddr 192.0.2.1 drop"), "note"),
+        (chain("accept", "tcp dport 80 drop"), "error"),
+        (
+            dropping("tcp dport 80 reject; ct status dnat accept"),
+            "error",
+        ),
         (
             chain("accept", "counter reject; ct status dnat accept"),
             "error",
@@ -133,11 +143,13 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
             "ok",
         ),
         (iptables("-d 192.168.56.0/24 -p tcp --dport 81"), "error"),
+        ("iptables -t mangle -P FORWARD DROP".into(), "error"),
+        ("iptables-legacy -P FORWARD DROP".into(), "error"),
     ] {
         shell(ha1, &format!("nft flush ruleset; {rules}"))?;
         let (level, command) = finding(ha1)?;
         assert_eq!(level, expected, "{rules}");
-        if expected != "ok" {
+        if !["ok", "note"].contains(&expected) {
             shell(ha1, &command)?;
             assert_eq!(finding(ha1)?.0, "ok", "{rules}\n{command}");
         }
@@ -212,11 +224,7 @@ fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome 
              ct state established accept; udp dport 0-65535 accept; iif lo accept; {rule}; drop; }}; }}"
         );
         shell(ha1, &format!("nft 'flush ruleset; {table}'"))?;
-        let report = ha1
-            .command()
-            .args(["doctor", "--node", "ha1", "--config"])
-            .arg(ha1.config())
-            .exit_with(&[0, 1])?;
+        let report = doctor(ha1)?;
         let line = report
             .lines()
             .find(|line| line.ends_with("tcp dport 80 accept"));
@@ -250,6 +258,8 @@ fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> 
         ha2.machine(),
         &["insert rule inet host forward ct status dnat accept"],
     )?;
+    let report = doctor(ha2)?;
+    assert!(!report.contains("`inet host forward`"), "{report}");
     await_none(&lab, &["ha1", "ha2"])?;
     Ok(
         lab.wait_for("the end of the problem in the log", WAIT_TIMEOUT, || {

@@ -1,12 +1,12 @@
-//! Whether a ruleset admits a connection to a program on this host: yes, no or unknown.
+//! Whether a ruleset admits a connection to this host or through it: yes, no or unknown.
 //!
 //! The packet passes the rules in the kernel's order. At a rule that may or may not apply, it takes
 //! both ways. The answer is yes or no only if all ways agree.
 
 use std::collections::BTreeMap;
 
-use crate::doctor::packet::{Answer, Packet, Source, Step};
-use crate::doctor::ruleset::{Chain, Field, Position, Rule, Ruleset, Verdict};
+use super::packet::{Answer, Packet, Source, Step};
+use super::ruleset::{Chain, Field, Position, Rule, Ruleset, Verdict};
 
 /// A base chain that drops a packet, or may do so.
 pub(super) struct Obstacle<'a> {
@@ -32,6 +32,24 @@ pub(super) struct Outcomes<'a> {
     doubt: Option<&'a Position>,
 }
 
+impl Outcomes<'_> {
+    /// Whether a base chain with these outcomes admits the packet.
+    pub(super) fn answer(&self, chain: &Chain) -> Answer {
+        let may_drop = self.drops || self.returns && chain.drops_by_default;
+        let may_pass = self.accepts || self.returns && !chain.drops_by_default;
+        match (may_pass, may_drop) {
+            _ if self.is_opaque => Answer::Unknown,
+            (true, true) => Answer::Unknown,
+            (true, false) => Answer::Yes,
+            (false, _) => Answer::No,
+        }
+    }
+
+    pub(super) fn always_drops(&self) -> bool {
+        self.drops && !self.accepts && !self.returns && !self.continues
+    }
+}
+
 /// The base chains that keep out a packet of the connection that `request` begins. None means yes.
 pub(super) fn obstacles<'a>(ruleset: &'a Ruleset, request: &Packet<'a>) -> Vec<Obstacle<'a>> {
     let mut obstacles = Vec::new();
@@ -42,11 +60,10 @@ pub(super) fn obstacles<'a>(ruleset: &'a Ruleset, request: &Packet<'a>) -> Vec<O
     });
     for (name, chain, packet) in passages {
         let outcomes = Walk::new(ruleset, packet).chain(name);
-        let may_drop = outcomes.drops || outcomes.returns && chain.drops_by_default;
-        let may_pass = outcomes.accepts || outcomes.returns && !chain.drops_by_default;
+        let answer = outcomes.answer(chain);
         may_be_diverted |= outcomes.is_opaque;
-        if may_drop || outcomes.is_opaque {
-            let is_certain = !may_pass && !is_for_some_devices(name, chain);
+        if answer != Answer::Yes {
+            let is_certain = answer == Answer::No && !is_for_some_devices(name, chain);
             obstacles.push(Obstacle {
                 chain: name,
                 packet,
@@ -67,8 +84,9 @@ pub(super) fn obstacles<'a>(ruleset: &'a Ruleset, request: &Packet<'a>) -> Vec<O
     obstacles
 }
 
-/// The packets of a connection that the kernel passes to a chain.
-fn packets_at<'a>(name: &str, chain: &Chain, request: &Packet<'a>) -> Vec<Packet<'a>> {
+/// The packets of a connection that the kernel passes to a chain. Of a forwarded connection, only the
+/// forward chains are judged.
+pub(super) fn packets_at<'a>(name: &str, chain: &Chain, request: &Packet<'a>) -> Vec<Packet<'a>> {
     let other_family = if request.address().is_ipv4() {
         "ip6 "
     } else {
@@ -80,6 +98,10 @@ fn packets_at<'a>(name: &str, chain: &Chain, request: &Packet<'a>) -> Vec<Packet
     };
     let mut packets = match chain.hook.as_deref() {
         _ if name.starts_with(other_family) || name.starts_with("arp ") => Vec::new(),
+        Some("forward") if !request.is_local && !name.starts_with("bridge ") => {
+            vec![*request, request.reply(), later]
+        }
+        _ if !request.is_local => Vec::new(),
         Some("ingress" | "prerouting" | "input") if request.is_udp => vec![*request],
         Some("ingress" | "prerouting" | "input") => vec![*request, later],
         Some("output" | "postrouting" | "egress") => vec![request.reply()],
@@ -109,6 +131,8 @@ pub(super) struct Walk<'a> {
     ruleset: &'a Ruleset,
     packet: Packet<'a>,
     visited: BTreeMap<&'a str, Outcomes<'a>>,
+    /// The rules that the packet may have reached so far.
+    pub(super) reached: Vec<&'a Rule>,
 }
 
 impl<'a> Walk<'a> {
@@ -117,6 +141,7 @@ impl<'a> Walk<'a> {
             ruleset,
             packet,
             visited: BTreeMap::new(),
+            reached: Vec::new(),
         }
     }
 
@@ -148,6 +173,7 @@ impl<'a> Walk<'a> {
             ..Outcomes::default()
         };
         for rule in &chain.rules {
+            self.reached.push(rule);
             let one = self.rule(rule);
             all.accepts |= one.accepts;
             all.drops |= one.drops;
@@ -164,11 +190,10 @@ impl<'a> Walk<'a> {
         all
     }
 
-    fn rule(&mut self, rule: &'a Rule) -> Outcomes<'a> {
-        let applies = self.packet.matches(rule);
+    /// What a rule does with the packet if its conditions are met.
+    pub(super) fn effect(&mut self, rule: &'a Rule) -> Outcomes<'a> {
         let mut outcomes = Outcomes::default();
         match &rule.verdict {
-            _ if applies == Answer::No => {}
             None => outcomes.continues = true,
             Some(Verdict::Accept) => outcomes.accepts = true,
             Some(Verdict::Drop) => outcomes.drops = true,
@@ -179,6 +204,16 @@ impl<'a> Walk<'a> {
                 outcomes.continues = std::mem::take(&mut outcomes.returns);
             }
         }
+        outcomes
+    }
+
+    fn rule(&mut self, rule: &'a Rule) -> Outcomes<'a> {
+        let applies = self.packet.matches(rule);
+        let mut outcomes = if applies == Answer::No {
+            Outcomes::default()
+        } else {
+            self.effect(rule)
+        };
         outcomes.continues |= applies != Answer::Yes;
         outcomes.is_opaque |= rule.is_opaque && applies != Answer::No;
         let decides = outcomes.accepts || outcomes.drops || outcomes.returns;
@@ -186,6 +221,24 @@ impl<'a> Walk<'a> {
             outcomes.doubt.get_or_insert(&rule.position);
         }
         outcomes
+    }
+
+    /// The rule that the packet never gets past, in a chain or in those that it jumps to. Rules that
+    /// only log belong to the rule after them. `None` if the packet can reach the end of the chain.
+    pub(super) fn final_rule(&mut self, name: &str) -> Option<&'a Position> {
+        let rules = &self.ruleset.chains.get(name)?.rules;
+        let index = rules.iter().position(|rule| !self.rule(rule).continues)?;
+        if let Some(Verdict::Jump(next) | Verdict::Goto(next)) = &rules[index].verdict
+            && !self.chain(next).returns
+            && !self.chain(next).is_opaque
+        {
+            return self.final_rule(next);
+        }
+        let logging = rules[..index]
+            .iter()
+            .rev()
+            .take_while(|rule| rule.verdict.is_none());
+        Some(&rules[index - logging.count()].position)
     }
 
     /// Splits the rules of a chain before the first one that may keep the packet out.
