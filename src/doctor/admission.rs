@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::packet::{Answer, Packet, Source, Step};
+use super::packet::{Answer, Packet, Protocol, Source, Step};
 use super::ruleset::{Chain, Field, Position, Rule, Ruleset, Verdict};
 
 /// A base chain that drops a packet, or may do so.
@@ -102,12 +102,25 @@ pub(super) fn packets_at<'a>(name: &str, chain: &Chain, request: &Packet<'a>) ->
             vec![*request, request.reply(), later]
         }
         _ if !request.is_local => Vec::new(),
-        Some("ingress" | "prerouting" | "input") if request.is_udp => vec![*request],
+        Some("ingress" | "prerouting" | "input") if request.protocol != Protocol::Tcp => {
+            vec![*request]
+        }
         Some("ingress" | "prerouting" | "input") => vec![*request, later],
+        // Multicast has no reply, but this node sends the same packets.
+        Some("output" | "postrouting" | "egress")
+            if request.address().ip().is_multicast() && !chain.is_nat =>
+        {
+            vec![Packet {
+                source: Source::Any,
+                interface: None,
+                exit: request.interface,
+                ..*request
+            }]
+        }
         Some("output" | "postrouting" | "egress") => vec![request.reply()],
         _ => Vec::new(),
     };
-    if chain.is_nat || request.address().ip().is_multicast() {
+    if chain.is_nat {
         packets.retain(|packet| packet.step == Step::First);
     }
     for packet in &mut packets {

@@ -35,6 +35,15 @@ pub(super) enum Step {
     Later,
 }
 
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Protocol {
+    #[default]
+    Tcp,
+    Udp,
+    /// The echo request and reply of ICMP, for both IP versions. Their port is 0.
+    Ping,
+}
+
 /// A packet of a client's connection. `None` stands for an unknown value.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Packet<'a> {
@@ -47,13 +56,13 @@ pub(super) struct Packet<'a> {
     pub(super) destination: Option<SocketAddr>,
     /// The connection is for a program on this host, and so has no DNAT.
     pub(super) is_local: bool,
-    pub(super) is_udp: bool,
+    pub(super) protocol: Protocol,
     pub(super) step: Step,
     pub(super) is_before_conntrack: bool,
 }
 
 impl<'a> Packet<'a> {
-    /// The first packet from any machine to a program on this host. `protocol` is `tcp` or `udp`.
+    /// The first packet from any machine to a program on this host. `protocol` is `tcp`, `udp` or `ping`.
     pub(super) fn to_host(protocol: &str, address: SocketAddr, interface: Option<&'a str>) -> Self {
         Self {
             source: Source::Any,
@@ -61,7 +70,11 @@ impl<'a> Packet<'a> {
             frontend: Some(address),
             destination: Some(address),
             is_local: true,
-            is_udp: protocol == "udp",
+            protocol: match protocol {
+                "udp" => Protocol::Udp,
+                "ping" => Protocol::Ping,
+                _ => Protocol::Tcp,
+            },
             ..Self::default()
         }
     }
@@ -84,7 +97,12 @@ impl<'a> Packet<'a> {
 
     /// The protocol and the port that the client has used.
     pub(super) fn port(&self) -> (&'static str, u16) {
-        let protocol = if self.is_udp { "udp" } else { "tcp" };
+        let protocol = match self.protocol {
+            Protocol::Tcp => "tcp",
+            Protocol::Udp => "udp",
+            Protocol::Ping if self.address().is_ipv4() => "icmp",
+            Protocol::Ping => "icmpv6",
+        };
         (protocol, self.address().port())
     }
 
@@ -140,6 +158,23 @@ impl<'a> Packet<'a> {
             Field::Source => self.has_source(network(value))?,
             Field::Destination => network(value)?.contains(&self.destination?.ip()),
             Field::OriginalDestination => network(value)?.contains(&self.frontend?.ip()),
+            Field::IcmpType => match (value, self.address().is_ipv4()) {
+                ("echo-request", _) | ("8" | "8/0", true) | ("128" | "128/0", false) => {
+                    self.step != Step::Reply
+                }
+                ("echo-reply", _) | ("0" | "0/0", true) | ("129" | "129/0", false) => {
+                    self.step == Step::Reply
+                }
+                ("any", _) => true,
+                // nft(8) lists a range with numbers.
+                _ if value.contains('-')
+                    && value.starts_with(|first: char| first.is_ascii_digit()) =>
+                {
+                    return None;
+                }
+                _ => false,
+            },
+            Field::Port | Field::OriginalPort if self.protocol == Protocol::Ping => return None,
             Field::Port => has_port(self.destination?)?,
             Field::OriginalPort => has_port(self.frontend?)?,
             Field::Interface => value != "lo" && has_name(self.interface?),
@@ -173,9 +208,11 @@ impl<'a> Packet<'a> {
         let is_multicast = self.address().ip().is_multicast();
         let is_for_own_address = self.is_local && self.step != Step::Reply && !is_multicast;
         Some(match name {
-            "tcp" | "6" => !self.is_udp,
-            "udp" | "17" => self.is_udp,
-            "syn" => !self.is_udp && self.step == Step::First,
+            "tcp" | "6" => self.protocol == Protocol::Tcp,
+            "udp" | "17" => self.protocol == Protocol::Udp,
+            "icmp" | "1" => self.port().0 == "icmp",
+            "icmpv6" | "ipv6-icmp" | "58" => self.port().0 == "icmpv6",
+            "syn" => self.protocol == Protocol::Tcp && self.step == Step::First,
             "ipv4" => self.frontend?.is_ipv4(),
             "ipv6" => self.frontend?.is_ipv6(),
             "local" => is_for_own_address,

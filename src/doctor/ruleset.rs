@@ -11,6 +11,7 @@ pub(super) enum Field {
     Source,
     Destination,
     Port,
+    IcmpType,
     /// The destination and its port before DNAT.
     OriginalDestination,
     OriginalPort,
@@ -24,7 +25,7 @@ pub(super) enum Field {
 }
 
 /// The words that come before a value. Those without a field are no conditions.
-const KEYWORDS: [(Option<Field>, &str); 10] = [
+const KEYWORDS: [(Option<Field>, &str); 11] = [
     (
         Some(Field::Source),
         "ip saddr,ip6 saddr,ct original ip saddr,ct original ip6 saddr,ether saddr,-s,--src-range,--match-set",
@@ -41,6 +42,10 @@ const KEYWORDS: [(Option<Field>, &str); 10] = [
     (
         Some(Field::OriginalPort),
         "ct original proto-dst,--ctorigdstport",
+    ),
+    (
+        Some(Field::IcmpType),
+        "icmp type,icmpv6 type,--icmp-type,--icmpv6-type",
     ),
     (Some(Field::Interface), "iif,iifname,-i"),
     (Some(Field::Exit), "oif,oifname,-o"),

@@ -5,10 +5,10 @@ use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 
 use crate::doctor::admission::{Obstacle, Walk};
-use crate::doctor::packet::Step;
+use crate::doctor::packet::{Protocol, Step};
 use crate::doctor::ruleset::{Ruleset, Verdict, run};
 
-/// `tcp` or `udp`, and consecutive ports.
+/// A protocol by its name in nftables, and consecutive ports.
 type Ports = (&'static str, RangeInclusive<u16>);
 
 /// What an operator uses to change a base chain.
@@ -61,11 +61,15 @@ impl FrontEnds {
         }
     }
 
-    /// The tool that can remove an obstacle. ufw can't override a rule that precedes its chains.
+    /// The tool that can remove an obstacle. ufw can't override a rule that precedes its chains, and has
+    /// no command for ping.
     pub(super) fn tool_for<'a>(&self, ruleset: &'a Ruleset, obstacle: &Obstacle<'a>) -> Tool<'a> {
         let tool = self.tool_for_chain(ruleset, obstacle.chain);
         if tool != Tool::Ufw {
             return tool;
+        }
+        if obstacle.packet.protocol == Protocol::Ping {
+            return plain_tool(ruleset, obstacle.chain);
         }
         let mut walk = Walk::past_blocklists(ruleset, obstacle.packet);
         let (_, rest) = walk.split_rules(&ruleset.chains[obstacle.chain]);
@@ -108,7 +112,14 @@ impl FrontEnds {
             let in_zone = obstacles
                 .iter()
                 .filter(|one| one.packet.interface == interface);
-            let (denied, unnamed): (Vec<_>, Vec<_>) = in_zone.partition(|one| {
+            let (pings, ports): (Vec<_>, Vec<_>) =
+                in_zone.partition(|one| one.packet.protocol == Protocol::Ping);
+            if !pings.is_empty() {
+                commands.push(format!(
+                    "{change} --add-rich-rule='rule priority=-1 icmp-type name=echo-request accept'"
+                ));
+            }
+            let (denied, unnamed): (Vec<_>, Vec<_>) = ports.into_iter().partition(|one| {
                 early_chains
                     .iter()
                     .any(|chain| is_denied(ruleset, chain, one))
@@ -184,17 +195,33 @@ fn rule_commands(ruleset: &Ruleset, name: &str, obstacles: &[Obstacle<'_>]) -> V
         .map(|mut walk| walk.rules_to_keep_ahead(chain))
         .min()
         .unwrap_or(0);
-    let is_reply = obstacles.iter().any(|one| one.packet.step == Step::Reply);
-    let field = if is_reply { "sport" } else { "dport" };
+    let (replies, requests): (Vec<_>, Vec<_>) = obstacles
+        .iter()
+        .partition(|one| one.packet.step == Step::Reply);
+    let mut conditions = Vec::new();
+    for (obstacles, field, echo) in [
+        (requests, "dport", "echo-request"),
+        (replies, "sport", "echo-reply"),
+    ] {
+        for (protocol, ports) in port_ranges(obstacles) {
+            conditions.push(match (chain.iptables, protocol) {
+                (Some(_), "tcp" | "udp") => {
+                    format!("-p {protocol} --{field} {}", range(&ports, ':'))
+                }
+                (Some(_), _) => format!("-p {protocol} --{protocol}-type {echo}"),
+                (None, "tcp" | "udp") => format!("{protocol} {field} {}", range(&ports, '-')),
+                (None, _) => format!("{protocol} type {echo}"),
+            });
+        }
+    }
     let mut commands = Vec::new();
-    for (protocol, ports) in port_ranges(obstacles) {
+    for condition in conditions {
         commands.push(if let Some(program) = chain.iptables {
             let mut words = name.rsplit(' ');
             let chain = words.next().unwrap_or_default();
             let table = words.next().unwrap_or_default();
-            let ports = range(&ports, ':');
             format!(
-                "sudo {program} -t {table} -I {chain} {} -p {protocol} --{field} {ports} -j ACCEPT",
+                "sudo {program} -t {table} -I {chain} {} {condition} -j ACCEPT",
                 ahead + 1
             )
         } else {
@@ -202,10 +229,7 @@ fn rule_commands(ruleset: &Ruleset, name: &str, obstacles: &[Obstacle<'_>]) -> V
                 Some(index) => format!("add rule {name} index {index}"),
                 None => format!("insert rule {name}"),
             };
-            format!(
-                "sudo nft {position} {protocol} {field} {} accept",
-                range(&ports, '-')
-            )
+            format!("sudo nft {position} {condition} accept")
         });
     }
     let file = chain
@@ -219,7 +243,10 @@ fn rule_commands(ruleset: &Ruleset, name: &str, obstacles: &[Obstacle<'_>]) -> V
 
 /// The ports of the obstacles, such as `80/tcp, 7780-7781/udp`.
 pub(super) fn list_ports(obstacles: &[Obstacle<'_>]) -> String {
-    let describe = |(protocol, ports): Ports| format!("{}/{protocol}", range(&ports, '-'));
+    let describe = |(protocol, ports): Ports| match protocol {
+        "tcp" | "udp" => format!("{}/{protocol}", range(&ports, '-')),
+        _ => format!("ping ({protocol})"),
+    };
     let all: Vec<_> = port_ranges(obstacles).into_iter().map(describe).collect();
     all.join(", ")
 }

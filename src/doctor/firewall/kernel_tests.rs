@@ -14,6 +14,7 @@ use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use super::*;
+use crate::doctor::packet::Protocol;
 use crate::doctor::ruleset::run;
 
 /// Conditions for nftables and for iptables. `IP`, `HOST`, `CLIENT`, `OTHER` and `NET` depend on
@@ -24,6 +25,12 @@ const PORTS: &[[&str; 2]] = &[
     ["tcp dport 80", "-p tcp --dport 80"],
     ["tcp dport 80", "-p tcp --dport 80"],
     ["udp dport 80", "-p udp --dport 80"],
+    ["ICMP type echo-request", "-p ICMP --ICMP-type echo-request"],
+    [
+        "ICMP type != { echo-reply, time-exceeded }",
+        "-p ICMP --ICMP-type echo-reply",
+    ],
+    ["meta l4proto { icmp, ipv6-icmp }", "-p ICMP"],
     ["tcp dport 8080", "-p tcp --dport 8080"],
     ["tcp dport != 22", "-p tcp ! --dport 22"],
     ["tcp dport { 22, 80 }", "-p tcp -m multiport --dports 22,80"],
@@ -115,7 +122,8 @@ const ADDITIONS: &[&str] = &[
     "TABLES -t raw -A PREROUTING -m rpfilter --invert -j DROP",
 ];
 /// Each placeholder with its text for IPv4 and for IPv6.
-const PLACEHOLDERS: [(&str, [&str; 2]); 9] = [
+const PLACEHOLDERS: [(&str, [&str; 2]); 10] = [
+    ("ICMP", ["icmp", "icmpv6"]),
     ("CHAIN", ["nft 'table inet more { chain more { type"; 2]),
     ("END", ["; }; }'"; 2]),
     ("TABLES", ["iptables", "ip6tables"]),
@@ -232,7 +240,7 @@ struct Network {
     listener: TcpListener,
     datagrams: UdpSocket,
     /// Requests for sockets of the client, and these sockets.
-    requests: mpsc::Sender<(Domain, Type)>,
+    requests: mpsc::Sender<(Domain, Type, Option<socket2::Protocol>)>,
     sockets: mpsc::Receiver<Socket>,
     /// Each attempt has another source port, so that it meets no earlier conntrack entry.
     source_port: u16,
@@ -253,10 +261,11 @@ impl Network {
             for address in UNLISTED {
                 shell(&format!("ip address add {address} dev lo"));
             }
+            shell("echo 0 0 >/proc/sys/net/ipv4/ping_group_range");
             ready.send(()).unwrap();
-            for (domain, kind) in received {
+            for (domain, kind, protocol) in received {
                 opened
-                    .send(Socket::new(domain, kind, None).unwrap())
+                    .send(Socket::new(domain, kind, protocol).unwrap())
                     .unwrap();
             }
         });
@@ -276,20 +285,29 @@ impl Network {
     /// Whether the server gets the connection or the datagram, and the client gets the reply.
     fn connects(&mut self, packet: &Packet<'_>, client: IpAddr, timeout: Duration) -> bool {
         let address = packet.address();
-        let kind = if packet.is_udp {
-            Type::DGRAM
-        } else {
-            Type::STREAM
+        let (kind, protocol) = match packet.protocol {
+            Protocol::Tcp => (Type::STREAM, None),
+            Protocol::Udp => (Type::DGRAM, None),
+            Protocol::Ping if address.is_ipv4() => (Type::DGRAM, Some(socket2::Protocol::ICMPV4)),
+            Protocol::Ping => (Type::DGRAM, Some(socket2::Protocol::ICMPV6)),
         };
         self.requests
-            .send((Domain::for_address(address), kind))
+            .send((Domain::for_address(address), kind, protocol))
             .unwrap();
         let socket = self.sockets.recv().unwrap();
         self.source_port += 1;
         let source = SocketAddr::new(client, self.source_port);
         socket.bind(&source.into()).unwrap();
         socket.set_read_timeout(Some(timeout)).unwrap();
-        if packet.is_udp {
+        if packet.protocol == Protocol::Ping {
+            let echo_request = if address.is_ipv4() { 8 } else { 128 };
+            let socket = UdpSocket::from(socket);
+            socket
+                .send_to(&[echo_request, 0, 0, 0, 0, 0, 0, 0], address)
+                .unwrap();
+            return socket.recv(&mut [0; 8]).is_ok();
+        }
+        if packet.protocol == Protocol::Udp {
             let socket = UdpSocket::from(socket);
             let server = &self.datagrams;
             server.set_read_timeout(Some(timeout)).unwrap();
@@ -325,7 +343,7 @@ fn compare(network: &mut Network, number: u32) -> Level {
     let packet = Packet {
         source: generator.pick(&[Source::Any, Source::Address(client)]),
         ..Packet::to_host(
-            generator.pick(&["tcp", "tcp", "udp"]),
+            generator.pick(&["tcp", "tcp", "udp", "ping"]),
             address,
             Some("eth1"),
         )

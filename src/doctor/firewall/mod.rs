@@ -39,16 +39,21 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             checked.extend(client_packets(case, "tcp", listener));
         }
     }
-    for finding in judge(case.ruleset(), &front_ends, &checked) {
-        if finding.level >= Level::Note {
-            findings.push(Finding {
-                level: finding.level.min(Level::Warning),
-                message: format!(
-                    "{}; a `[[check]]` tests it, so clients may need it",
-                    finding.message
-                ),
-                ..finding
-            });
+    for (packets, reason) in [
+        (checked, "a `[[check]]` tests it, so clients may need it"),
+        (
+            pings(case),
+            "without ping, two nodes can hold a VIP when their messages are lost",
+        ),
+    ] {
+        for finding in judge(case.ruleset(), &front_ends, &packets) {
+            if finding.level >= Level::Note {
+                findings.push(Finding {
+                    level: finding.level.min(Level::Warning),
+                    message: format!("{}; {reason}", finding.message),
+                    ..finding
+                });
+            }
         }
     }
     findings
@@ -197,17 +202,7 @@ fn needed_packets(case: &Case) -> Vec<Packet<'_>> {
     let mut packets = Vec::new();
     for (address, interface) in from_nodes {
         let packet = Packet::to_host("udp", address.into(), interface);
-        let peers = case.peers.iter().map(|peer| peer.address.ip());
-        let peers: Vec<_> = peers
-            .filter(|ip| ip.is_ipv4() == packet.address().is_ipv4())
-            .collect();
-        // The nodes' addresses on another network are unknown.
-        if peers.is_empty() || interface != own_interface {
-            packets.push(packet);
-        } else {
-            let sources = peers.into_iter().map(Source::Address);
-            packets.extend(sources.map(|source| Packet { source, ..packet }));
-        }
+        packets.extend(from_each_peer(case, packet));
     }
     if let Some(admin) = &config.admin.node_port {
         packets.push(Packet::to_host(
@@ -235,6 +230,36 @@ fn needed_packets(case: &Case) -> Vec<Packet<'_>> {
         }
     }
     packets
+}
+
+/// The echo requests with which other nodes find out that this one still has a VIP. A majority
+/// prevents a second holder without them.
+fn pings(case: &Case) -> Vec<Packet<'_>> {
+    let cluster = &case.config.cluster;
+    let is_alone = case.peers.is_empty() && !cluster.nodes.is_empty();
+    let mut packets = Vec::new();
+    if is_alone || cluster.needs_majority {
+        return packets;
+    }
+    for vip in case.vips_on_networks() {
+        for ip in vip.ips() {
+            let packet = Packet::to_host("ping", (ip, 0).into(), case.interface_of(vip));
+            packets.extend(from_each_peer(case, packet));
+        }
+    }
+    packets
+}
+
+/// The packet with the source address of each other node, if these are known.
+fn from_each_peer<'a>(case: &Case, packet: Packet<'a>) -> Vec<Packet<'a>> {
+    let mut peers: Vec<_> = case.peers.iter().map(|peer| peer.address.ip()).collect();
+    peers.retain(|ip| ip.is_ipv4() == packet.address().is_ipv4());
+    // The nodes' addresses on another network are unknown.
+    if peers.is_empty() || packet.interface != interface_with(case, case.identity.address) {
+        return vec![packet];
+    }
+    let sources = peers.into_iter().map(Source::Address);
+    sources.map(|source| Packet { source, ..packet }).collect()
 }
 
 /// The first packets of a listener's clients: to the VIPs, or without one to this node's address.

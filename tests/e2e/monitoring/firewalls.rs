@@ -15,6 +15,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor).long(),
     test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist).long(),
+    test_fn!(doctor_names_a_blocked_ping_and_blocked_outgoing_multicast).long(),
     test_fn!(the_command_that_opens_a_port_keeps_a_blocklist),
     test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem)
         .rewrites_packets()
@@ -238,6 +239,28 @@ fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome 
             .map(|error| error.kind());
         assert_eq!(refusal, Some(ErrorKind::ConnectionRefused), "{command}");
     }
+    Ok(())
+}
+
+fn doctor_names_a_blocked_ping_and_blocked_outgoing_multicast(sandbox: Sandbox) -> Outcome {
+    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let ha1 = lab.node("ha1")?;
+    let table = "table inet host {
+        chain input { type filter hook input priority 0; ip protocol icmp drop; }
+        chain output { type filter hook output priority 0; ct state new ip daddr 224.0.0.0/4 drop; }
+    }";
+    nft(ha1.machine(), &[table])?;
+    let report = doctor(ha1)?;
+    assert!(report.contains("input`) blocks ping"), "{report}");
+    assert!(report.contains("output`) blocks 7781/udp"), "{report}");
+    for command in report
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("sudo nft "))
+    {
+        nft(ha1.machine(), &[command])?;
+    }
+    let report = doctor(ha1)?;
+    assert!(!report.contains("`) blocks"), "{report}");
     Ok(())
 }
 
