@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, access, getxattr};
 use rustix::process::geteuid;
+use socket2::{Domain, Protocol, Socket, Type};
 
 use super::unit::Unit;
 use super::{Case, Finding};
@@ -269,8 +270,22 @@ impl View<'_> {
             .or_else(|| {
                 let message = format!("{what}, `{}`, runs without the privileges that its file grants", program.display());
                 let hint = "use a command that needs none; `ping` needs none if net.ipv4.ping_group_range has the daemon's group";
-                grants_privileges(&program).then(|| Finding::warning(message, hint))
+                let lacks_privileges = grants_privileges(&program) && !self.is_permitted_ping(&program);
+                lacks_privileges.then(|| Finding::warning(message, hint))
             })
+    }
+
+    /// Whether the program is ping, and the user may open its socket without privileges.
+    fn is_permitted_ping(&self, program: &Path) -> bool {
+        let can_open = || Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).is_ok();
+        let is_ping = ["ping", "ping4", "ping6"]
+            .iter()
+            .any(|name| program.ends_with(name));
+        is_ping
+            && match &self.user {
+                Some(user) => user.run(can_open).unwrap_or(false),
+                None => can_open(),
+            }
     }
 
     fn find_program(&self, name: &str) -> Option<PathBuf> {

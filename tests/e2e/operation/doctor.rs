@@ -27,6 +27,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_firewall_between_the_nodes_is_named_by_doctor).long(),
     test_fn!(a_closed_port_is_named_by_doctor_with_a_command_that_opens_it),
     test_fn!(a_vip_that_is_used_elsewhere_is_named_by_doctor).long(),
+    test_fn!(the_warning_about_ping_ends_when_its_hint_is_followed).long(),
     test_fn!(two_nodes_with_one_name_are_named_by_doctor).long(),
 ];
 
@@ -271,6 +272,28 @@ fn a_vip_of_another_subnet_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
         "warning",
         "192.168.57.69 is in no network of `eth1`",
     )
+}
+
+fn the_warning_about_ping_ends_when_its_hint_is_followed(sandbox: Sandbox) -> Outcome {
+    let lab = prepare(sandbox)?;
+    let ha1 = lab.node("ha1")?;
+    // Whether the real ping has privileges depends on the distribution.
+    let ping = ha1.config().with_file_name("ping");
+    fs::copy("/bin/true", &ping)?;
+    fs::set_permissions(&ping, fs::Permissions::from_mode(0o4755))?;
+    let check = format!(
+        "[[check]]\nname = 'gateway'\ncommand = ['{}']\n",
+        ping.display()
+    );
+    fs::write(ha1.config(), format!("{DEFAULT_CONFIG}{check}"))?;
+    assert!(doctor(ha1)?.1.contains("ping_group_range"));
+    // A user namespace has only the group 0.
+    let permit = |groups| fs::write("/proc/sys/net/ipv4/ping_group_range", groups);
+    ha1.machine()
+        .namespace()
+        .within(|| permit("0 65535").or_else(|_| permit("0 0")))?;
+    assert!(!doctor(ha1)?.1.contains("ping_group_range"));
+    Ok(())
 }
 
 fn a_firewall_between_the_nodes_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
