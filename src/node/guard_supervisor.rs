@@ -360,8 +360,11 @@ impl GuardSupervisor {
             }
             Report::Rejected(part, None) => _ = self.rejected.remove(&part),
             // Don't log a refusal of the ring's or the spreading rules: the daemon has logged the
-            // kernel's missing features at its start.
-            Report::Rejected(part @ (Part::Ring | Part::Spreading), Some(reason)) => {
+            // kernel's missing features at its start. The event about the fence names the beacons.
+            Report::Rejected(
+                part @ (Part::Ring | Part::Spreading | Part::Beacons),
+                Some(reason),
+            ) => {
                 self.rejected.insert(part, reason);
             }
             Report::Rejected(part, Some(reason)) => {

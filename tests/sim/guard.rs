@@ -214,6 +214,14 @@ impl GuardProcess {
             .collect()
     }
 
+    /// The simulated kernel has one interface, and treats a suspended fence as a missing one.
+    fn is_fence_suspended(&self) -> bool {
+        self.guard
+            .vips()
+            .iter()
+            .any(guard::GuardedVip::is_fence_suspended)
+    }
+
     /// Whether the process waits for the kernel during an action.
     fn waits_for_kernel(&self, action: &GuardAction) -> bool {
         match action {
@@ -223,7 +231,7 @@ impl GuardProcess {
             GuardAction::OpenFence(_)
             | GuardAction::ExtendFence(_)
             | GuardAction::CloseFence(_)
-            | GuardAction::UninstallFence(_) => self.has_fence,
+            | GuardAction::UninstallFence => self.has_fence,
             GuardAction::InstallFence
             | GuardAction::ReadInterfaces
             | GuardAction::RemoveLeftovers(_)
@@ -419,8 +427,8 @@ impl World {
             | GuardAction::Ask(..)
             | GuardAction::CheckSpreading(_)
             | GuardAction::Ping(..)
-            | GuardAction::Probe(..)
-            | GuardAction::UninstallFence(Some(_)) => Vec::new(),
+            | GuardAction::Probe(..) => Vec::new(),
+            GuardAction::InstallFence if process.is_fence_suspended() => Vec::new(),
             _ => process
                 .addresses_of(0..process.guard.vips().len())
                 .filter(|(_, address)| !machine.kernel.answers(*address))
@@ -582,7 +590,7 @@ impl World {
                 self.write_ring_rules(index, process);
             }
 
-            GuardAction::InstallFence if self.common.fenced => {
+            GuardAction::InstallFence if self.common.fenced && !process.is_fence_suspended() => {
                 self.open_fence(index, process, all, local);
                 process.has_fence = true;
                 process.reports.push(Report::FenceInstalled);
@@ -609,12 +617,12 @@ impl World {
                     kernel.set(address, Entry::Fenced, None, now);
                 }
             }
-            GuardAction::UninstallFence(blocked) => {
+            GuardAction::InstallFence | GuardAction::UninstallFence => {
                 process
                     .addresses_of(all)
                     .for_each(|(_, address)| kernel.set(address, Entry::Fenced, None, now));
                 process.has_fence = false;
-                if blocked.is_some() {
+                if process.is_fence_suspended() {
                     // The fence has silenced the VIP until now, so another node may have it.
                     self.machines[index].answered_late_at = now;
                     self.has_lost_fence = true;
@@ -678,7 +686,6 @@ impl World {
             }
             GuardAction::Exit => process.has_ended = true,
             GuardAction::UpdateRingRules
-            | GuardAction::InstallFence
             | GuardAction::OpenFence(_)
             | GuardAction::ExtendFence(_)
             | GuardAction::CloseFence(_)

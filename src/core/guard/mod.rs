@@ -143,7 +143,8 @@ pub enum GuardAction {
     /// reports [`VipReport::Connections`].
     CountConnections(usize, Reset),
 
-    /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`].
+    /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`] and
+    /// [`GuardedVip::is_fence_suspended`].
     InstallFence,
     /// Adds VIPs to the fence, and lets their packets pass for [`GuardedVip::fence_open_for`].
     OpenFence(Vec<usize>),
@@ -155,9 +156,8 @@ pub enum GuardAction {
     CloseFence(Vec<usize>),
     /// Removes the fence around VIPs whose addresses are gone.
     RemoveFence(Vec<usize>),
-    /// Removes the whole fence for good. A VIP is given if the reason is that no beacons leave its
-    /// interface.
-    UninstallFence(Option<usize>),
+    /// Removes the whole fence for good.
+    UninstallFence,
 
     /// Announces VIPs by gratuitous ARP or ND, and reports [`VipReport::Announced`] for each. The
     /// flag is true for the first announcement of a hold.
@@ -203,6 +203,8 @@ enum PlannedStep {
     Start(Vec<NewHold>),
     OpenFence(Vec<usize>),
     FenceOpened(Vec<usize>),
+    /// Suspends (true) or resumes the fence of all VIPs on the interface of this one.
+    SuspendFence(usize, bool),
     ExtendFence(Vec<usize>),
     AddAddresses(Vec<usize>),
     AddressesAdded {
@@ -402,6 +404,11 @@ impl Guard {
                 self.act_for(draining.clone(), GuardAction::ResetConnections);
                 self.then([PlannedStep::EndDraining(draining)]);
             }
+            GuardEvent::FenceChecked(vip, is_open) if self.vips[vip].is_fence_suspended => {
+                if is_open {
+                    self.steps.push_back(PlannedStep::SuspendFence(vip, false));
+                }
+            }
             GuardEvent::FenceChecked(vip, is_open) => {
                 if self.vips[vip]
                     .hold
@@ -410,11 +417,11 @@ impl Guard {
                 {
                     // The fence is closed although the hold is renewed. The first time, give the
                     // VIP up. If it happens again, something such as a firewall drops the beacons
-                    // that open the fence. All nodes would have that fault, so remove the fence
+                    // that open the fence. All nodes would have that fault, so suspend the fence
                     // instead.
                     self.steps
                         .push_back(if self.vips[vip].is_blocked_too_often(now) {
-                            PlannedStep::Act(GuardAction::UninstallFence(Some(vip)))
+                            PlannedStep::SuspendFence(vip, true)
                         } else {
                             PlannedStep::Remove(vec![vip], RemovalReason::Abandoned)
                         });
@@ -644,6 +651,7 @@ impl Guard {
             PlannedStep::ExtendFence(vips) => {
                 self.act_for(self.held(&vips, now), GuardAction::ExtendFence);
             }
+            PlannedStep::SuspendFence(vip, is_suspended) => self.suspend_fence(vip, is_suspended),
             PlannedStep::FenceOpened(vips) => self.add_addresses(self.held(&vips, now)),
             PlannedStep::AddAddresses(vips) => {
                 self.refused.clear();
@@ -790,6 +798,24 @@ impl Guard {
         let vips = self.all(|vip| vip.is_held(now) || vip.is_hidden);
         self.renewal = (!vips.is_empty()).then(|| (now, vips.clone()));
         self.actions.push_back(GuardAction::Renew(vips));
+        // Only a holder sends beacons, so a backup would never see that they leave again.
+        let suspended = self.all(|vip| vip.is_fence_suspended);
+        if self.held(&suspended, now).is_empty() {
+            for vip in suspended {
+                self.suspend_fence(vip, false);
+            }
+        }
+    }
+
+    fn suspend_fence(&mut self, vip: usize, is_suspended: bool) {
+        if self.vips[vip].is_fence_suspended == is_suspended {
+            return;
+        }
+        let interface = &self.vips[vip].config.interface;
+        for other in self.all(|other| other.config.interface == *interface) {
+            self.vips[other].is_fence_suspended = is_suspended;
+        }
+        self.actions.push_back(GuardAction::InstallFence);
     }
 
     fn check(&mut self, now: Time) {
@@ -1075,7 +1101,7 @@ impl Guard {
     /// It removes the rules for hidden VIPs when other nodes have stopped passing packets here.
     fn exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
-            self.actions.push_back(GuardAction::UninstallFence(None));
+            self.actions.push_back(GuardAction::UninstallFence);
         }
         let left_at = self
             .vips
@@ -1184,6 +1210,45 @@ mod tests {
                 GuardAction::Announce(vec![(0, false)])
             ]
         );
+    }
+
+    #[test]
+    fn a_suspended_fence_returns_with_a_beacon_or_after_the_last_hold() {
+        let order = |order| GuardEvent::Orders(vec![(VipId(0), order)]);
+        let until = Time::ZERO + LEASE_RENEWAL * 3;
+        let hold = |term| {
+            order(VipOrder::Hold {
+                until,
+                term,
+                opens_fence: false,
+            })
+        };
+        let closed = || GuardEvent::FenceChecked(0, false);
+        for repair in [
+            GuardEvent::FenceChecked(0, true),
+            order(VipOrder::Release { drain: false }),
+        ] {
+            let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, Time::ZERO);
+            let mut is_suspended_after = |events: &[GuardEvent], now| {
+                for event in events {
+                    guard.handle(event.clone(), now);
+                    while guard.next_action(now).is_some() {}
+                }
+                guard.vips()[0].is_fence_suspended()
+            };
+            assert!(!is_suspended_after(
+                &[hold(1), closed(), closed()],
+                Time::ZERO
+            ));
+            assert!(is_suspended_after(
+                &[hold(2), closed(), closed(), closed()],
+                Time::ZERO
+            ));
+            assert!(!is_suspended_after(
+                &[repair, GuardEvent::Deadline],
+                Time::ZERO + LEASE_RENEWAL
+            ));
+        }
     }
 
     #[test]

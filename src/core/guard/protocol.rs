@@ -241,6 +241,8 @@ pub enum Part {
     Forwarding,
     /// The rules that record clients at `vip.local_ports` while a path check fails.
     Clients,
+    /// The beacons that keep the fence open.
+    Beacons,
 }
 
 /// Which datagrams of the spread check come back from the peer.

@@ -29,7 +29,7 @@ const MAX_COMPETITORS: usize = 16;
 /// out.
 const CLOSED_CHECKS: u32 = 2;
 /// If the fence blocks a held VIP `MAX_BLOCKS` times within `BLOCK_PERIOD`, it does more harm than
-/// good, and the guard removes it.
+/// good, and the guard suspends it.
 const MAX_BLOCKS: usize = 2;
 const BLOCK_PERIOD: Duration = Duration::from_secs(30);
 
@@ -80,6 +80,7 @@ pub struct GuardedVip {
     competitors: BTreeMap<Mac, Time>,
     /// The recent times at which the fence blocked the VIP although its hold was renewed.
     blocks: Vec<Time>,
+    pub(super) is_fence_suspended: bool,
 }
 
 impl GuardedVip {
@@ -105,6 +106,7 @@ impl GuardedVip {
             ping_answered_at: None,
             competitors: BTreeMap::new(),
             blocks: Vec::new(),
+            is_fence_suspended: false,
             config,
         }
     }
@@ -164,7 +166,7 @@ impl GuardedVip {
         let hold = self.hold.as_ref()?;
         // The hold has expired, but the kernel still has the addresses. Another node may have them
         // too, so the fence has to be closed.
-        if now >= hold.until {
+        if now >= hold.until || self.is_fence_suspended {
             return Some(Duration::ZERO);
         }
         // Use the ordered end of the hold, even if the address's lease ends earlier: the lease may
@@ -235,6 +237,12 @@ impl GuardedVip {
         all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY)
             .map(|(mac, _)| mac)
             .collect()
+    }
+
+    /// Whether the fence drops no packet of the VIP, because no beacons leave its interface. Only a
+    /// beacon opens a suspended fence, and the guard then resumes it.
+    pub fn is_fence_suspended(&self) -> bool {
+        self.is_fence_suspended
     }
 
     /// Records that the fence has blocked the VIP although its hold is renewed. Returns whether

@@ -421,6 +421,9 @@ impl Problem {
                         "it needs nf_tables; without the rules, admit the nodes at `local_ports`, or set `path_check = false` for the VIP"
                     }
                     Part::Ring => RING_NEEDS,
+                    Part::Beacons => {
+                        "let UDP to 239.255.77.81 port 7781 out in the firewall; the fence then returns by itself"
+                    }
                     Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
                     Part::OwnPackets => {
                         "it needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT"

@@ -397,7 +397,7 @@ problems! {
     ProcessUnconfined(process: String, error: String) "process_unconfined" Degraded Node after 0 s:
         "The guard or the forwarder of a node could not change its user, drop capabilities, or install its seccomp filter.";
     KernelRefuses(part: Part, error: String) "kernel_refuses" Degraded Node after 1 s:
-        "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, or the rules for `share_port` or `active = \"all\"`.";
+        "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, its multicast advertisements, or the rules for `share_port` or `active = \"all\"`.";
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
         "A node has no file descriptor or memory left.";
     ConnectionLimit(service: String, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
 
+use crate::support::firewall::nft;
 use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::nftables::{delete_table, has_table};
+use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::scene::{self, FAILOVER, LEASE, Scene, VIP, WAIT_TIMEOUT, has_vip};
 
@@ -193,6 +195,22 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
     lab.wait_for("fifty more answers", WAIT_TIMEOUT, || {
         answers() >= before + 50
     })?;
+    await_problem(&lab, "ha2", "kernel_refuses", &["`ha1`", "fence is off"])?;
+
+    // A reload of the firewall also removes the fence's table.
+    for node in lab.nodes() {
+        nft(node.machine(), &["flush ruleset"])?;
+    }
+    await_none(&lab, &["ha1", "ha2"])?;
+    let repaired = ha1.status()?;
+    assert_eq!(repaired["vips"][0]["fence"], "on");
+    assert_eq!(repaired["vips"][0]["term"], status["vips"][0]["term"]);
+    let rules = ha1
+        .machine()
+        .command("nft")
+        .arg("list chain netdev chinthe vip0")
+        .succeed()?;
+    assert!(rules.contains("!= @open drop"), "{rules}");
     assert_eq!(arp_monitor.double_answers(), 0);
     Ok(())
 }

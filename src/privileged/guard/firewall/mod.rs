@@ -24,7 +24,7 @@ use self::ring::{RingAddress, RingRules, RingTables};
 use self::tables::Tables;
 use crate::clock::now;
 use crate::forwarding::conntrack_setting;
-use crate::guard::interfaces::{Interface, Interfaces};
+use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::async_socket;
@@ -43,6 +43,8 @@ pub(crate) struct Firewall {
     table: TableName,
     pub(crate) fence: Fence,
     last_fence_report: Option<Report>,
+    /// An interface whose fence is suspended, because no beacons leave it.
+    without_beacons: Option<String>,
     pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
     pub(crate) tables: Tables,
@@ -63,6 +65,7 @@ impl Firewall {
             ),
             served_ports: config.served_ports.clone(),
             last_fence_report: None,
+            without_beacons: None,
             ring_rules: RingRules::new(table.clone(), config.timing.rule_lifetime()),
             table,
             changes: watch_changes().and_then(async_socket).ok(),
@@ -73,6 +76,15 @@ impl Firewall {
     /// Installs the whole fence: around the VIPs that this node holds, and open until the holds
     /// end.
     pub(crate) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
+        let suspended = vips.iter().position(GuardedVip::is_fence_suspended);
+        let without_beacons = suspended.map(|vip| interfaces.of(vip).name.clone());
+        if self.without_beacons != without_beacons {
+            let describe =
+                |name| format!("to send multicast advertisements on `{name}`, so the fence is off");
+            let reason = without_beacons.as_ref().map(describe);
+            self.reporter.add(&Report::Rejected(Part::Beacons, reason));
+            self.without_beacons = without_beacons;
+        }
         for _ in 0..INSTALL_ATTEMPTS {
             if self.fence.is_given_up() {
                 break;
@@ -129,24 +141,24 @@ impl Firewall {
         }
     }
 
-    /// Removes the fence permanently: because the guard ends, or because no beacons leave the
-    /// interface `blocked`.
-    pub(crate) async fn uninstall_fence(&mut self, blocked: Option<&Interface>) {
-        let group = beacon::GROUP;
-        let port = beacon::PORT;
-        let reason = blocked.map_or("the guard has ended".into(), |Interface { name, .. }| {
-            format!(
-                "beacons (UDP to {group} port {port}) do not leave through {name}: check the firewall rules"
-            )
-        });
+    /// Removes the fence, because the guard ends.
+    pub(crate) async fn uninstall_fence(&mut self) {
+        let reason = "the guard has ended".into();
         self.reporter.wait_for(self.fence.give_up(reason)).await;
         self.report_fence();
     }
 
     /// Reports the state of the fence, if it has changed.
     fn report_fence(&mut self) {
+        let group = beacon::GROUP;
+        let port = beacon::PORT;
+        let suspension = self.without_beacons.as_ref().map(|name| {
+            format!(
+                "beacons (UDP to {group} port {port}) do not leave through {name}: check the firewall rules"
+            )
+        });
         let report = Report::Fence {
-            missing: self.fence.missing().map(str::to_owned),
+            missing: self.fence.missing().map(str::to_owned).or(suspension),
         };
         if self.last_fence_report.as_ref() != Some(&report) {
             self.reporter.add(self.last_fence_report.insert(report));
@@ -284,6 +296,7 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
         interface: interfaces.of(at).name_in_rules(),
         mac: interfaces.of(at).mac(),
         open_for: vip.fence_open_for(now()),
+        is_suspended: vip.is_fence_suspended(),
     });
     fenced.collect()
 }

@@ -295,11 +295,7 @@ impl GuardProcess {
             }
             GuardAction::CloseFence(vips) => firewall.close_fence(&vips).await,
             GuardAction::RemoveFence(vips) => firewall.fence.remove_around(&vips),
-            GuardAction::UninstallFence(blocked) => {
-                firewall
-                    .uninstall_fence(blocked.map(|vip| interfaces.of(vip)))
-                    .await;
-            }
+            GuardAction::UninstallFence => firewall.uninstall_fence().await,
 
             GuardAction::Announce(vips) => self.announce(&vips),
             GuardAction::ReadAnswers => _ = self.read_replies(),

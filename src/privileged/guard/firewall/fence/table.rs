@@ -76,6 +76,8 @@ pub(crate) struct FencedVip {
     /// How long the fence lets the VIP's packets pass without a beacon. `None` if this node doesn't
     /// hold the VIP, which then needs no fence.
     pub(crate) open_for: Option<Duration>,
+    /// The closed fence drops nothing, and a beacon opens it.
+    pub(crate) is_suspended: bool,
 }
 
 /// Builds the requests for the fence's nftables table. `nft list table netdev NAME` shows the
@@ -113,7 +115,7 @@ impl Table {
             for open in [number, number | EXTENSION] {
                 batch.add_rule(
                     "beacons",
-                    &renew_open(number, open, vip.interface, self.timing.fence()),
+                    &renew_open(number, open, vip, self.timing.fence()),
                 );
             }
             add_chains(&mut batch, number, vip);
@@ -285,12 +287,14 @@ fn add_chains(batch: &mut Batch, number: u32, vip: &FencedVip) {
         .not_in_set("open")
         .load_key(number | EXTENSION)
         .not_in_set("open");
-    batch.add_rule(
-        &packets,
-        &if_closed
-            .drop()
-            .because("the mark expressions are constants: the VIP's number"),
-    );
+    if !vip.is_suspended {
+        batch.add_rule(
+            &packets,
+            &if_closed
+                .drop()
+                .because("the mark expressions are constants: the VIP's number"),
+        );
+    }
     batch.add_chain(&claims, "only with the MAC address of the VIP's interface");
     batch.add_rule(&claims, &Rule::new().jump(&packets));
     if vip.addresses.iter().any(IpAddr::is_ipv4) {
@@ -384,17 +388,19 @@ fn advertisement() -> Rule {
     icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
 
-/// A rule with which a beacon that leaves through `interface` renews a held VIP in the set `open`.
-/// It applies only while that set has the element `open`, so a beacon never reopens a closed fence.
-fn renew_open(vip: u32, open: u32, interface: [u8; 16], timeout: Duration) -> Rule {
+/// A rule with which a beacon that leaves through the interface of a held VIP renews it in the set
+/// `open`. It applies only while that set has the element `open`, so a beacon never reopens a fence
+/// that blocks the VIP.
+fn renew_open(number: u32, open: u32, vip: &FencedVip, timeout: Duration) -> Rule {
     // Test the set `open` first. Half of these rules are for extensions, which most VIPs don't
     // have, so they end at their first test.
-    Rule::new()
-        .load_key(open)
-        .in_set("open")
-        .meta_is(Meta::OutputInterface, &interface)
-        .load_key(vip)
+    let mut rule = Rule::new();
+    if !vip.is_suspended {
+        rule = rule.load_key(open).in_set("open");
+    }
+    rule.meta_is(Meta::OutputInterface, &vip.interface)
+        .load_key(number)
         .in_set("held")
-        .load_key(vip)
+        .load_key(number)
         .renew_in("open", timeout)
 }
