@@ -7,12 +7,14 @@
 //!
 //! * The host's firewall doesn't get the packet: a packet socket bypasses the output chains, and
 //!   the table's chain runs before conntrack and the usual chains.
-//! * Other machines can't send on the loopback interface, and local users need `CAP_NET_RAW`.
-//! * The packet can still be lost, for example if the loopback interface has no IPv6. So the sender
+//! * Local users need `CAP_NET_RAW` for such a packet. A route can lead another machine's IP packet
+//!   through the loopback interface, but not one to the loopback address.
+//! * The packet can//! * The packet can still be lost, for example if the loopback interface has no IPv6. So the sender
 //!   reads the set afterwards, and uses a transaction if the update is missing.
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -23,9 +25,9 @@ use super::nf_tables::{
     ARP_INPUT, Batch, Family, INGRESS, PREROUTING, TYPE_MARK, TableName, dump_elements,
     expirations, timed,
 };
-use super::request;
 use super::rule::{Header, Meta, Rule, interface_name};
 use super::uapi::NFTA_HOOK_DEV;
+use super::{Version, octets, request};
 use chinthe_core::Mac;
 use chinthe_core::timing::RULE_RENEWAL_TOLERANCE;
 use chinthe_wire::renewal;
@@ -60,11 +62,18 @@ pub(crate) fn add_renewable_set(batch: &mut Batch, set: &str, lifetime: Duration
 
 /// A rule that matches the packets that a [`Renewer`] sends to the table of `batch`.
 fn packet_for(batch: &Batch) -> Rule {
+    let to = |rule: Rule, address| {
+        let offset = Version::of(address).destination_offset;
+        rule.protocol_is(renewal::PROTOCOL)
+            .bytes_are(Header::Network, offset, &octets(address))
+    };
     let rule = Rule::new();
     let rule = match batch.family {
         Family::Netdev => rule.meta_is(Meta::EtherType, &(libc::ETH_P_ARP as u16).to_be_bytes()),
         Family::Arp => rule,
-        _ => rule.protocol_is(renewal::PROTOCOL),
+        Family::Inet => to(Version::IPV4.packet(), Ipv4Addr::LOCALHOST.into()),
+        Family::Ipv4 => to(rule, Ipv4Addr::LOCALHOST.into()),
+        Family::Ipv6 => to(rule, Ipv6Addr::LOCALHOST.into()),
     };
     let local = rule.meta_is(Meta::InputInterface, &interface_name("lo"));
     let id = batch.table.id(batch.family);
