@@ -374,6 +374,9 @@ impl GuardSupervisor {
                 .emit();
                 self.rejected.insert(part, reason);
             }
+            Report::SendsFailed(count) => {
+                metrics.counters.peer_send_failures.with([]).inc_by(count);
+            }
             Report::Unconfined(error) => self.unconfined = Some(error),
             Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
             Report::LocalConnections(counts) => self.local_connections = counts,

@@ -217,6 +217,8 @@ pub enum Report {
         /// What failed, and why.
         text: String,
     },
+    /// The kernel has refused to send this many datagrams to other nodes.
+    SendsFailed(u64),
 }
 
 /// A part of the configuration that the guard puts into the kernel, and without which a node still

@@ -23,6 +23,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_repeatedly_removed_table_is_no_longer_restored).long(),
     test_fn!(a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip).long(),
     test_fn!(the_snat_of_a_router_changes_no_message_between_the_nodes).long(),
+    test_fn!(a_resignation_that_the_guard_cannot_send_is_counted).long(),
     test_fn!(a_stop_leaves_no_table),
     test_fn!(the_table_has_no_effect_after_a_crash).long(),
     test_fn!(the_holder_finds_a_client_on_its_second_network).long(),
@@ -213,6 +214,26 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
     assert!(rules.contains("!= @open drop"), "{rules}");
     assert_eq!(arp_monitor.double_answers(), 0);
     Ok(())
+}
+
+fn a_resignation_that_the_guard_cannot_send_is_counted(sandbox: Sandbox) -> Outcome {
+    let scene = fenced(sandbox)?;
+    let ha1 = scene.node("ha1")?;
+    let failures = || {
+        ha1.metric("chinthe_peer_send_failures_total")
+            .ok()
+            .flatten()
+            .unwrap_or(0.0)
+    };
+    let before = failures();
+    // The daemon sends from port 7780, and the guard from other ones.
+    let filter = "table ip strict { chain output { type filter hook output priority 0; udp sport != 7780 udp dport 7780 drop; }; }";
+    nft(ha1.machine(), &[filter])?;
+    scene.moves_to("ha2", |_| ha1.stop_daemon())?;
+    ha1.cont()?;
+    Ok(scene
+        .lab
+        .wait_for("the count", WAIT_TIMEOUT, || failures() > before)?)
 }
 
 fn the_snat_of_a_router_changes_no_message_between_the_nodes(sandbox: Sandbox) -> Outcome {

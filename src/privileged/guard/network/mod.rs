@@ -44,7 +44,9 @@ impl Peers {
         Ok(())
     }
 
-    pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) {
+    /// Returns how many datagrams the kernel has refused to send.
+    pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) -> u64 {
+        let mut failures = 0;
         // Each recipient gets a socket of its own. Datagrams for a machine that is off wait for ARP or
         // ND, and would fill a common send buffer.
         let open = |peer| (peer, open_socket(self.address).ok());
@@ -58,10 +60,11 @@ impl Peers {
                     to: peer.ip(),
                 };
                 for datagram in self.sealer.seal(&message, route) {
-                    let _ = socket.send_to(&datagram, peer);
+                    failures += u64::from(socket.send_to(&datagram, peer).is_err());
                 }
             }
         }
+        failures
     }
 }
 

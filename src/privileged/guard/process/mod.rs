@@ -319,7 +319,12 @@ impl GuardProcess {
                 self.spreading
                     .check(&peers, guard, interfaces, &mut firewall.tables);
             }
-            GuardAction::Resign(resignations) => self.peers.resign(resignations),
+            GuardAction::Resign(resignations) => {
+                let failures = self.peers.resign(resignations);
+                if failures > 0 {
+                    reporter.add(&Report::SendsFailed(failures));
+                }
+            }
             GuardAction::Pause(time) => tokio::time::sleep(time).await,
             GuardAction::Exit => {
                 self.tunnel.remove(&interfaces.kernel).await;
