@@ -23,7 +23,7 @@
 //! those of 10,000 backends have to fit into one value. They are only read by a node with the same
 //! configuration. Keys and values that this version does not know are ignored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -35,8 +35,8 @@ use crate::cluster::reload_messages::{Answer, StepRequest};
 use crate::setup::Node;
 use chinthe_config::{Config, MAX_NODES, is_name};
 use chinthe_core::{
-    CheckId, CheckResult, Core, Member, MemberGossip, MemberId, NodeRecord, Override,
-    OverrideTarget, OverrideValue, Service, Time, Verdict,
+    CheckId, CheckResult, Core, Member, MemberGossip, MemberId, NodeRecord, Override, OverrideKind,
+    OverrideTarget, OverrideValue, Overrides, Service, Stamp, Time, Verdict,
 };
 use chinthe_peers::gossip::STATE;
 use chinthe_report::admin::{parse_backend, parse_node, parse_vip, target_text};
@@ -151,11 +151,38 @@ pub(crate) fn node_values(
             .map(|backend| letter(backend.views().get(me)))
             .collect(),
     );
-    // The keys of overrides are numbered slots, which are reused, because the other nodes read only
-    // a limited number of keys.
-    let overrides = core.overrides().iter().collect::<Vec<_>>();
-    values.extend(write_slots(OVERRIDE, overrides.len(), overrides));
     values
+}
+
+/// The overrides that this node has published, each with the number of its key.
+///
+/// The numbers are reused, because the other nodes read only a limited number of keys. An override
+/// keeps its number, so that gossip sends only the one that has changed.
+#[derive(Default)]
+pub(crate) struct OverrideSlots(BTreeMap<(Stamp, OverrideTarget, OverrideKind), usize>);
+
+impl OverrideSlots {
+    /// Returns the keys and values that have changed. The table never shrinks, so each number that
+    /// becomes free gets a new value.
+    pub(crate) fn update(&mut self, overrides: &Overrides) -> Vec<(String, String)> {
+        let before = std::mem::take(&mut self.0);
+        let mut added = Vec::new();
+        for (target, entry) in overrides.iter() {
+            let id = (entry.stamp, target.clone(), entry.value.kind());
+            match before.get(&id) {
+                Some(slot) => _ = self.0.insert(id, *slot),
+                None => added.push((id, write(&(target, entry)))),
+            }
+        }
+        let used: BTreeSet<usize> = self.0.values().copied().collect();
+        let free = (0..).filter(|slot| !used.contains(slot));
+        let mut values = Vec::new();
+        for ((id, value), slot) in added.into_iter().zip(free) {
+            self.0.insert(id, slot);
+            values.push((format!("{OVERRIDE}{slot}"), value));
+        }
+        values
+    }
 }
 
 /// The gossip key and value for the time of the cluster's start, in milliseconds since the epoch.
@@ -549,6 +576,24 @@ mod tests {
             parse_override(&value, later).and_then(|(_, entry)| entry.expires_at),
             Some(CLOCKS.now)
         );
+    }
+
+    #[test]
+    fn a_new_override_changes_one_key_also_in_a_full_table() {
+        let mut table = Overrides::default();
+        let mut slots = OverrideSlots::default();
+        let mut published = BTreeMap::new();
+        for number in 0..300 {
+            let node = format!("n{}", number * 37 % 130);
+            let mut ready = entry(OverrideValue::State(AdminState::Ready), None);
+            ready.stamp.milliseconds += number;
+            assert_eq!(table.apply(OverrideTarget::Node { node }, ready), Ok(true));
+            let changed = slots.update(&table);
+            assert_eq!(changed.len(), 1);
+            published.extend(changed);
+        }
+        let received: BTreeMap<_, _> = overrides(&published, CLOCKS).collect();
+        assert!(received.iter().eq(table.iter()));
     }
 
     #[test]

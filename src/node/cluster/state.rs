@@ -23,6 +23,8 @@ use chinthe_wire::member_id;
 pub(crate) struct ClusterState {
     /// The other members' gossip values as they last arrived.
     directory: Arc<Directory>,
+    /// The values whose overrides the core has got.
+    evaluated: Arc<Directory>,
     /// Each member's verdicts on all backends, as last passed to the core.
     /// [`gossip_keys::health_views`] defines the order.
     health_views: BTreeMap<MemberId, Arc<[Verdict]>>,
@@ -84,13 +86,15 @@ impl ClusterState {
     ) -> Changes {
         let Node { config, digest, .. } = node;
         let directory = Arc::clone(&self.directory);
+        let before = std::mem::replace(&mut self.evaluated, Arc::clone(&directory));
         let mut changes = Changes::default();
         let mut others = MemberValues::default();
         for (name, entry) in &directory.members {
             let member = member_id(name);
             // A member that has left may have published overrides that no other node had received
             // before.
-            let overrides = gossip_keys::overrides(&entry.values, clocks);
+            let new_values = changed_values(entry, before.members.get(name));
+            let overrides = gossip_keys::overrides(&new_values, clocks);
             changes
                 .inputs
                 .extend(overrides.map(|(target, entry)| Input::Override { target, entry }));
@@ -256,6 +260,16 @@ impl ClusterState {
     }
 }
 
+fn changed_values(entry: &Entry, before: Option<&Entry>) -> BTreeMap<String, String> {
+    let mut changed = BTreeMap::new();
+    for (key, value) in &entry.values {
+        if before.and_then(|before| before.values.get(key)) != Some(value) {
+            changed.insert(key.clone(), value.clone());
+        }
+    }
+    changed
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -281,6 +295,27 @@ mod tests {
         };
         Directory {
             members: [("ha2".to_owned(), entry)].into(),
+        }
+    }
+
+    #[test]
+    fn only_changed_overrides_are_passed_to_the_core() {
+        let (config, identity, _) = example::node();
+        let node = Node {
+            config: config.into(),
+            identity,
+            digest: DIGEST.into(),
+        };
+        let stored: Vec<_> = include_str!("../../../tests/versions/0.6.0/overrides.txt")
+            .lines()
+            .collect();
+        let mut state = ClusterState::default();
+        for (second, expected) in [(stored[1], 2), (stored[1], 0), (stored[2], 1)] {
+            state.set_directory(directory(&[("adm/0", stored[0]), ("adm/1", second)]));
+            assert_eq!(
+                state.evaluate(&node, |_| false, CLOCKS).inputs.len(),
+                expected
+            );
         }
     }
 

@@ -61,6 +61,7 @@ pub(crate) struct Network {
     /// published. `None` forces the next publication, after a change that the revision doesn't
     /// count.
     published_revision: Option<(u64, u64)>,
+    override_slots: gossip_keys::OverrideSlots,
     may_publish_at: Time,
 }
 
@@ -97,6 +98,7 @@ impl Network {
             check_address_at: None,
             has_other_seeds: false,
             published_revision: None,
+            override_slots: gossip_keys::OverrideSlots::default(),
             may_publish_at: Time::ZERO,
         }
     }
@@ -377,7 +379,8 @@ impl Network {
         if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
         {
             self.may_publish_at = now + PUBLISH_INTERVAL;
-            let values = gossip_keys::node_values(core, node, own_admin_address(node));
+            let mut values = gossip_keys::node_values(core, node, own_admin_address(node));
+            values.extend(self.override_slots.update(core.overrides()));
             self.gossip.publish(values.into_iter().chain([
                 gossip_keys::secret_value(&secrets.ids()),
                 gossip_keys::cluster_start_value(self.cluster.started),

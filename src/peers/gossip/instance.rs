@@ -38,6 +38,9 @@ const MEMBERS_PER_ROUND: usize = 3;
 const SETTLED: Duration = INTERVAL.saturating_mul(8);
 /// The shortest time between two reads of chitchat's state.
 const READ_INTERVAL: Duration = Duration::from_millis(20);
+/// The time between two reads while the fingerprint stays the same. A read copies all values, and
+/// finds what the fingerprint misses: a value that was replaced without a higher version.
+const IDLE_READ_INTERVAL: Duration = Duration::from_secs(10);
 /// The shortest time between two publications, and the time between the exchanges after each of
 /// them.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
@@ -267,7 +270,15 @@ impl Instance {
     async fn tick(&mut self) -> Result<(), Failure> {
         self.context.channel.report_traffic();
         self.context.shared.report_busy(&self.context.report);
-        self.read().await?;
+        let is_at_rest = self.namesakes.is_empty() && self.changed_at.elapsed() > 2 * SETTLED;
+        let is_read_due = self
+            .last_read_at
+            .is_none_or(|at| at.elapsed() >= IDLE_READ_INTERVAL);
+        if is_at_rest && !is_read_due {
+            self.schedule_read().await;
+        } else {
+            self.read().await?;
+        }
         self.try_silent_peers();
         Ok(())
     }
