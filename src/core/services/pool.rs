@@ -135,13 +135,22 @@ impl Pool {
         endpoints.map(|(_, backend)| backend).collect()
     }
 
-    /// The endpoints that a new client may be sent to. With `balance = "first"`, the list ends with
+    /// [`Balance::waits_for_verdict`], unless the backends in use have no health check.
+    pub fn waits_for_verdict(&self) -> bool {
+        self.balance.waits_for_verdict() && !self.verdict_time.is_zero()
+    }
+
+    /// The endpoints that a new client may be sent to. If it waits for a verdict, the list ends with
     /// the first one that has no connection limit.
     pub fn endpoints_in_use(&self) -> BTreeSet<EndpointId> {
+        self.reachable_endpoints(self.waits_for_verdict())
+    }
+
+    fn reachable_endpoints(&self, waits_for_verdict: bool) -> BTreeSet<EndpointId> {
         let mut in_use = BTreeSet::new();
         for target in self.targets.iter().chain(&self.fallback) {
             in_use.insert(target.endpoint());
-            if self.balance.waits_for_verdict() && target.max_connections.is_none() {
+            if waits_for_verdict && target.max_connections.is_none() {
                 break;
             }
         }
@@ -260,7 +269,8 @@ impl Service {
     /// Calculates [`Pool::verdict_time`]. Even a backend that is down counts as a possible
     /// replacement, because a database replica fails its check until it is promoted.
     fn verdict_time(&self, pool: &Pool) -> Duration {
-        let in_use = pool.backends_in_use();
+        let endpoints = pool.reachable_endpoints(pool.balance.waits_for_verdict());
+        let in_use: BTreeSet<_> = endpoints.into_iter().map(|(_, backend)| backend).collect();
         let (used, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()

@@ -309,7 +309,7 @@ impl PoolTable {
         let Some(service) = self.services.get(service.position()) else {
             return false;
         };
-        let retries_own = service.pool.balance.waits_for_verdict() && !tried.is_empty();
+        let retries_own = service.pool.waits_for_verdict() && !tried.is_empty();
         !retries_own
             && service
                 .targets
@@ -395,6 +395,9 @@ impl BalancedPool {
         let weighted = |index: &usize| self.targets[*index].0.weight > 0;
         let chosen = match (self.pool.balance, client.address) {
             (Balance::RoundRobin, _) | (Balance::Source, None) => in_turn(client.turn),
+            (Balance::First, _) if !self.pool.waits_for_verdict() => {
+                (0..main).filter(weighted).find_map(usable)
+            }
             (Balance::First, _) => {
                 // A failed attempt leads to no later backend. Only the health checks and the limits
                 // do.

@@ -81,6 +81,7 @@ fn with_first_a_client_retries_a_backend_that_refuses_and_does_not_get_the_next_
     let service = Service::start(&backends);
     service.set_pool(&Pool {
         balance: Balance::First,
+        verdict_time: Duration::from_secs(60),
         targets: targets(&backends),
         ..Pool::default()
     });
@@ -122,6 +123,20 @@ fn a_client_of_a_primary_that_refuses_waits_for_the_verdict_and_gets_the_backup(
 }
 
 #[test]
+fn with_first_and_no_health_check_a_refused_client_gets_the_next_backend() {
+    let (first, _socket) = refusing();
+    let second = Backend::greeting("second");
+    let backends = [(first, 1), (second.address, 1)];
+    let service = Service::start(&backends);
+    service.set_pool(&Pool {
+        balance: Balance::First,
+        targets: targets(&backends),
+        ..Pool::default()
+    });
+    assert_eq!(read_to_end(&mut service.connect()), "second");
+}
+
+#[test]
 fn with_first_a_client_waits_for_an_overdue_backend() {
     let mut first = SilentBackend::new();
     let second = Backend::greeting("second");
@@ -132,6 +147,7 @@ fn with_first_a_client_waits_for_an_overdue_backend() {
     targets[0].max_connections = Some(1);
     service.set_pool(&Pool {
         balance: Balance::First,
+        verdict_time: Duration::from_secs(60),
         targets,
         ..Pool::default()
     });

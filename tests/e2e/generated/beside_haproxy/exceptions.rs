@@ -23,13 +23,13 @@ const INTENDED: &[Exception] = &[
     Exception {
         name: "a connect fails with `balance first`",
         properties: &[Property::Delay],
-        applies: |plan, phase| plan.balance == Balance::First && is_redispatched(plan, phase),
+        applies: |plan, phase| waits_for_verdict(plan) && is_redispatched(plan, phase),
     },
     Exception {
         name: "a connect fails with `balance first`",
         properties: &[Property::Served],
         applies: |plan, phase| {
-            plan.balance == Balance::First && !plan.gets_verdict() && is_redispatched(plan, phase)
+            waits_for_verdict(plan) && !plan.gets_verdict() && is_redispatched(plan, phase)
         },
     },
     Exception {
@@ -88,6 +88,10 @@ const REPORTED: &[Exception] = &[Exception {
 
 /// Faults of chinthe that are not repaired yet. With `CHINTHE_STRICT=1` they fail the test.
 const KNOWN_FAILURES: &[Exception] = &[];
+
+fn waits_for_verdict(plan: &Plan) -> bool {
+    plan.balance == Balance::First && plan.check.is_some()
+}
 
 /// Whether haproxy gives clients of this phase another server, because their connects fail before
 /// the verdict.
