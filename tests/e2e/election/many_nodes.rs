@@ -1,7 +1,6 @@
 //! Thirty nodes: how they find each other, and their CPU time.
 //!
-//! `cargo test --release --test e2e -- many_nodes:: --ignored --nocapture` prints the CPU time per
-//! thread.
+//! `tests/run --scale` runs this test with a release build, and prints the CPU time per thread.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -25,16 +24,12 @@ const MEASURED: Duration = Duration::from_secs(10);
 /// The largest average CPU time of a node in per cent of a core.
 const MOST: f64 = 2.0;
 
-/// Set this variable to 1 to check the limit in a debug build, too.
-const BENCH: &str = "CHINTHE_BENCH";
-
 fn thirty_nodes_converge_with_little_cpu_time(sandbox: Sandbox) -> Outcome {
     let began = Instant::now();
-    let bench = !cfg!(debug_assertions) || std::env::var(BENCH).is_ok_and(|value| value == "1");
-    if !bench {
+    if cfg!(debug_assertions) {
         // Thirty daemons in a debug build need more than two cores, so only release builds are
         // checked.
-        println!("skipped: thirty nodes are for a release build, or for {BENCH}=1");
+        println!("skipped: thirty nodes need a release build: tests/run --scale");
         return Ok(());
     }
     let builder = Lab::builder(sandbox).program(CHINTHE).nodes(NODES);
