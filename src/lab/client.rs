@@ -122,10 +122,23 @@ pub struct Client {
 }
 
 impl Client {
-    pub(super) fn start(space: &Namespace, plan: ClientPlan) -> Result<Self, LabError> {
+    /// Starts an HTTP client on the machine that has these namespaces.
+    pub fn start(space: &Namespace, plan: ClientPlan) -> Result<Self, LabError> {
+        Self::start_with(space, plan, fetch_name)
+    }
+
+    /// Starts a client of another protocol. `fetch` makes one request, and returns the server's name.
+    pub fn start_with<F>(
+        space: &Namespace,
+        plan: ClientPlan,
+        fetch: fn(SocketAddr) -> F,
+    ) -> Result<Self, LabError>
+    where
+        F: Future<Output = Result<Arc<str>, ExchangeFailure>> + Send + 'static,
+    {
         let record = Arc::new(Mutex::new(Record::default()));
         let (stop, stopped) = oneshot::channel();
-        let requests = send_requests(plan, stopped, Arc::clone(&record));
+        let requests = send_requests(plan, fetch, stopped, Arc::clone(&record));
         let thread = space
             .within(|| background::spawn("lab-client", requests))
             .map_err(LabError::system("start a client"))?;
@@ -245,8 +258,9 @@ impl Record {
     }
 }
 
-async fn send_requests(
+async fn send_requests<F: Future<Output = Result<Arc<str>, ExchangeFailure>> + Send + 'static>(
     plan: ClientPlan,
+    fetch: fn(SocketAddr) -> F,
     mut stopped: oneshot::Receiver<()>,
     record: Arc<Mutex<Record>>,
 ) {
@@ -261,7 +275,7 @@ async fn send_requests(
             Some(Ok(exchange)) = running.join_next() => locked().add(exchange),
             _ = ticks.tick() => {
                 if running.len() < MOST_RUNNING {
-                    running.spawn(exchange(plan));
+                    running.spawn(exchange(plan.timeout, fetch(plan.target)));
                 }
             }
         }
@@ -274,9 +288,12 @@ async fn send_requests(
     }
 }
 
-async fn exchange(plan: ClientPlan) -> Exchange {
+async fn exchange(
+    limit: Duration,
+    request: impl Future<Output = Result<Arc<str>, ExchangeFailure>>,
+) -> Exchange {
     let started = Instant::now();
-    let outcome = timeout(plan.timeout, fetch_name(plan.target))
+    let outcome = timeout(limit, request)
         .await
         .unwrap_or(Err(ExchangeFailure::TimedOut));
     Exchange {
