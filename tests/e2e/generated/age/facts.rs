@@ -112,7 +112,12 @@ fn of_processes(node: &Node) -> Result<Vec<String>, Box<dyn Error>> {
         for process in node.processes(role) {
             lines.push(format!("process {role}"));
             for descriptor in fs::read_dir(format!("/proc/{process}/fd"))? {
-                let target = fs::read_link(descriptor?.path())?.display().to_string();
+                let path = descriptor?.path();
+                // An upgrade passes the daemon's connection to the new launcher as its standard input.
+                if role == "run" && path.ends_with("0") {
+                    continue;
+                }
+                let target = fs::read_link(path)?.display().to_string();
                 lines.push(format!(
                     "descriptor of {role}: {}",
                     target.replace(char::is_numeric, "")
