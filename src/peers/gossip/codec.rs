@@ -5,9 +5,12 @@
 //! received message is first checked for its size in memory.
 
 use std::cell::RefCell;
+use std::collections::HashMap;
 use std::panic::catch_unwind;
+use std::time::Duration;
 
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
+use tokio::time::Instant;
 use zstd::bulk::{Compressor, Decompressor};
 
 /// The magic number and the protocol version that a message starts with.
@@ -19,6 +22,8 @@ const MAX_MESSAGE: usize = 1 << 16;
 const MAX_BLOCKS: usize = 64;
 /// The bytes of a node's heartbeat and of its two versions in a digest.
 const NODE_VERSIONS: usize = 24;
+/// An instance counts as silent if its heartbeat has not risen for this time.
+const SILENCE: Duration = Duration::from_secs(2);
 
 thread_local! {
     // A new context asks the processor for its features. In a virtual machine that takes longer
@@ -27,25 +32,124 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
-/// `None` if there is no memory for the compression.
-pub(super) fn encode(message: &ChitchatMessage) -> Option<Vec<u8>> {
+/// Encodes and decodes the messages of one instance, and keeps dead instances from spreading.
+///
+/// chitchat passes a dead instance on for 30 s, and each new daemon begins that time again. While
+/// daemons start more often, the cluster would never forget one. So a sent digest names only instances
+/// that were seen alive here.
+///
+/// In each exchange, chitchat sends all values of the instances that the peer's digest lacks. So a
+/// received digest is completed with the silent instances, as if the peer had their values.
+pub(super) struct Codec {
+    own: ChitchatId,
+    /// The instances of chitchat's last digest.
+    known: HashMap<ChitchatId, KnownInstance>,
+}
+
+struct KnownInstance {
+    /// The instance's bytes in the digest.
+    entry: Vec<u8>,
+    heartbeat: u64,
+    /// When the heartbeat last rose.
+    alive_at: Option<Instant>,
+}
+
+impl Codec {
+    pub(super) fn new(own: ChitchatId) -> Self {
+        Self {
+            own,
+            known: HashMap::new(),
+        }
+    }
+
+    /// `None` if there is no memory for the compression.
+    pub(super) fn encode(&mut self, message: &ChitchatMessage) -> Option<Vec<u8>> {
+        let bytes = message.serialize_to_vec();
+        compress(&self.filter_digest(&bytes).unwrap_or(bytes))
+    }
+
+    /// `None` if the bytes are not a message.
+    pub(super) fn decode(&self, bytes: &[u8]) -> Option<ChitchatMessage> {
+        let message = decompress(bytes)?;
+        let message = self.complete_digest(&message).unwrap_or(message);
+        // A panic of chitchat's decoder would restart gossip.
+        catch_unwind(|| parse(&message)).ok()?
+    }
+
+    fn filter_digest(&mut self, message: &[u8]) -> Option<Vec<u8>> {
+        let (header, count, mut rest) = split_at_digest(message)?;
+        let before = std::mem::take(&mut self.known);
+        let mut kept = Vec::new();
+        for _ in 0..count {
+            let start = rest;
+            let id = ChitchatId::deserialize(&mut rest).ok()?;
+            let heartbeat = u64::from_le_bytes(*rest.first_chunk()?);
+            rest = rest.get(NODE_VERSIONS..)?;
+            let entry = &start[..start.len() - rest.len()];
+            if id == self.own {
+                kept.push(entry);
+                continue;
+            }
+            let alive_at = match before.get(&id) {
+                Some(known) if heartbeat > known.heartbeat => Some(Instant::now()),
+                Some(known) => known.alive_at,
+                None => None,
+            };
+            if alive_at.is_some() {
+                kept.push(entry);
+            }
+            self.known.insert(
+                id,
+                KnownInstance {
+                    entry: entry.into(),
+                    heartbeat,
+                    alive_at,
+                },
+            );
+        }
+        let count = (kept.len() as u16).to_le_bytes();
+        Some([header, &count, &kept.concat(), rest].concat())
+    }
+
+    fn complete_digest(&self, message: &[u8]) -> Option<Vec<u8>> {
+        let (header, count, rest) = split_at_digest(message)?;
+        let is_silent =
+            |known: &&KnownInstance| known.alive_at.is_none_or(|at| at.elapsed() > SILENCE);
+        let silent: Vec<_> = self
+            .known
+            .values()
+            .filter(is_silent)
+            .map(|known| &known.entry[..])
+            .collect();
+        let count = u16::try_from(usize::from(count) + silent.len()).ok()?;
+        // The peer's entries come last, and so replace these.
+        Some([header, &count.to_le_bytes(), &silent.concat(), rest].concat())
+    }
+}
+
+/// The bytes before a digest, the number of its entries, and the bytes from the first entry on.
+/// `None` for a message without a digest. chitchat doesn't export that type.
+fn split_at_digest(message: &[u8]) -> Option<(&[u8], u16, &[u8])> {
+    let (header, mut rest) = message.split_at_checked(HEADER.len() + 1)?;
+    let count = u16::deserialize(&mut rest).ok()?;
+    matches!(header, [.., 0 | 1]).then_some((header, count, rest))
+}
+
+fn compress(bytes: &[u8]) -> Option<Vec<u8>> {
     COMPRESSOR
-        .with_borrow_mut(|context| context.compress(&message.serialize_to_vec()))
+        .with_borrow_mut(|context| context.compress(bytes))
         .ok()
 }
 
-/// `None` if the bytes are not a message.
-pub(super) fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
-    let message = DECOMPRESSOR
+fn decompress(bytes: &[u8]) -> Option<Vec<u8>> {
+    DECOMPRESSOR
         .with_borrow_mut(|context| context.decompress(bytes, MAX_MESSAGE))
-        .ok()?;
-    // A panic of chitchat's decoder would restart gossip.
-    catch_unwind(|| parse(&message)).ok()?
+        .ok()
 }
 
 /// The fuzzing target: decodes a message, with and without the compression.
 pub fn fuzz(bytes: &[u8]) {
-    let _ = (decode(bytes), parse(bytes));
+    let _ = (decompress(bytes).as_deref().map(parse), parse(bytes));
 }
 
 fn parse(mut message: &[u8]) -> Option<ChitchatMessage> {
@@ -139,15 +243,50 @@ mod tests {
         [&HEADER, &[kind][..], body].concat()
     }
 
+    /// The codec of the first node of a [`digest`].
+    fn codec() -> Codec {
+        Codec::new(ChitchatId::deserialize(&mut &digest(1)[2..]).unwrap())
+    }
+
+    fn decode(bytes: &[u8]) -> Option<ChitchatMessage> {
+        codec().decode(bytes)
+    }
+
+    #[test]
+    fn a_peer_gets_the_values_of_a_silent_instance_only_if_its_digest_has_that() {
+        let mut codec = codec();
+        codec.encode(&parse(&syn(2)).unwrap());
+        assert_eq!(codec.decode(&compressed(&syn(1))), parse(&syn(2)));
+        let mut later = syn(2);
+        later[HEADER.len() + 1 + digest(2).len() - NODE_VERSIONS] += 1;
+        assert_eq!(codec.decode(&compressed(&later)), parse(&later));
+        codec.encode(&parse(&later).unwrap());
+        assert_eq!(codec.decode(&compressed(&syn(1))), parse(&syn(1)));
+    }
+
+    #[test]
+    fn another_instance_is_passed_on_only_after_its_heartbeat_has_risen() {
+        let mut codec = codec();
+        let mut sent = |bytes: &[u8]| decode(&codec.encode(&parse(bytes).unwrap()).unwrap());
+        for _ in 0..2 {
+            assert_eq!(sent(&syn(2)), parse(&syn(1)));
+        }
+        let mut later = syn(2);
+        later[HEADER.len() + 1 + digest(2).len() - NODE_VERSIONS] += 1;
+        for _ in 0..2 {
+            assert_eq!(sent(&later), parse(&later));
+        }
+    }
+
     #[test]
     fn an_encoded_message_can_be_decoded() {
-        let bytes = encode(&ChitchatMessage::BadCluster).unwrap();
+        let bytes = codec().encode(&ChitchatMessage::BadCluster).unwrap();
         assert_eq!(decode(&bytes), Some(ChitchatMessage::BadCluster));
     }
 
     #[test]
     fn the_digest_of_the_largest_cluster_fits_into_two_datagrams() {
-        let bytes = encode(&parse(&syn(64)).unwrap()).unwrap();
+        let bytes = compress(&syn(64)).unwrap();
         assert!(
             bytes.len() + chinthe_wire::seal::OVERHEAD < 1400,
             "{}",

@@ -139,16 +139,13 @@ pub(super) async fn run(
         .iter()
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
+    let settings = settings(&context, own_address, generation);
     let transport = SealedTransport {
+        id: settings.chitchat_id.clone(),
         channel: Arc::clone(&context.channel),
         shared: Arc::clone(&context.shared),
     };
-    let chitchat = spawn_chitchat(
-        settings(&context, own_address, generation),
-        values,
-        &transport,
-    )
-    .await;
+    let chitchat = spawn_chitchat(settings, values, &transport).await;
     let chitchat = RunningChitchat(chitchat.map_err(|error| Failure::Stopped(error.to_string()))?);
     let mut instance = Instance {
         context: Arc::clone(&context),

@@ -6,8 +6,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use chitchat::ChitchatMessage;
 use chitchat::transport::{Socket, Transport};
+use chitchat::{ChitchatId, ChitchatMessage};
 use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 use tokio::time::Instant;
 
@@ -166,6 +166,7 @@ impl SealedChannel {
 
 /// Opens a socket for each instance of chitchat.
 pub(super) struct SealedTransport {
+    pub(super) id: ChitchatId,
     pub(super) channel: Arc<SealedChannel>,
     pub(super) shared: Arc<Shared>,
 }
@@ -174,6 +175,7 @@ pub(super) struct SealedTransport {
 impl Transport for SealedTransport {
     async fn open(&self, address: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         Ok(Box::new(SealedSocket {
+            codec: codec::Codec::new(self.id.clone()),
             channel: Arc::clone(&self.channel),
             shared: Arc::clone(&self.shared),
             address,
@@ -182,6 +184,7 @@ impl Transport for SealedTransport {
 }
 
 struct SealedSocket {
+    codec: codec::Codec,
     shared: Arc<Shared>,
     channel: Arc<SealedChannel>,
     address: SocketAddr,
@@ -217,7 +220,7 @@ impl Socket for SealedSocket {
         if message == empty {
             return Ok(());
         }
-        if let Some(bytes) = codec::encode(&message) {
+        if let Some(bytes) = self.codec.encode(&message) {
             self.channel.seal_and_send(&bytes, self.address, to);
         }
         Ok(())
@@ -236,7 +239,7 @@ impl Socket for SealedSocket {
                 return std::future::pending().await;
             };
             if let Some(body) = self.channel.open(&datagram, from, self.address) {
-                if let Some(message) = codec::decode(&body) {
+                if let Some(message) = self.codec.decode(&body) {
                     return Ok((from, message));
                 }
                 (self.channel.report)(Report::Rejected(Reject::Malformed));
