@@ -154,7 +154,10 @@ impl Daemon for TestDaemon {
     }
 
     fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
-        self.reload(operator, chinthe_report::admin::ReloadScope::Node)
+        self.reload(
+            operator,
+            chinthe_report::admin::ReloadScope::Node { force: false },
+        )
     }
 
     fn reload(

@@ -626,6 +626,27 @@ fn each_warning_has_its_message_and_hint() {
 }
 
 #[test]
+fn an_address_without_a_listener_is_a_warning_if_its_vip_is_meant_for_services() {
+    for (listen, options, is_reported) in [
+        ("[::]:80", "track = [{ service = 'web' }]", true),
+        ("10.0.0.8:80", "", true),
+        ("0.0.0.0:80", "track = [{ service = 'web' }]", false),
+        ("10.0.0.8:80", "local_ports = [443]", false),
+        ("[::]:80", "", false),
+    ] {
+        let found = lints(&format!(
+            "cluster = {{ name = 'c', seeds = [] }}\nservice = [{{ name = 'web', listen = ['{listen}'] }}]\n\
+             [[vip]]\nname = 'v'\naddresses = ['10.0.0.8', '10.0.0.9']\n{options}"
+        ));
+        assert_eq!(
+            found.contains("no service listens at 10.0.0.9"),
+            is_reported,
+            "{listen} {options}: {found}"
+        );
+    }
+}
+
+#[test]
 fn all_mistakes_are_reported_in_the_files_order() {
     let text = with("name = \"myweb\"", "nmae = \"myweb\"")
         .replace("weight = 2", "weight = 300")

@@ -180,7 +180,7 @@ Examples:
     Move(MoveArguments),
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
-It copies no file: each node reads its own. If a file has mistakes, nothing changes. A dead node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
+It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, or if a service or a VIP would no longer be served. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
 
 Examples:
   chinthe reload                # this node
@@ -193,6 +193,9 @@ Examples:
         /// Leave this node out; it needs the file and a reload of its own later
         #[arg(long, value_name = "NODE", requires = "cluster", value_delimiter = ',')]
         without: Vec<String>,
+        /// Reload even if a service or a VIP would no longer be served
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         node: ChangeArguments,
     },

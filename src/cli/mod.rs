@@ -107,8 +107,9 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Reload {
             cluster,
             without,
+            force,
             node,
-        } => reload::run(&node, cluster, without)?,
+        } => reload::run(&node, cluster, without, force)?,
         Command::Secret { command: None } => secret::print_new()?,
         Command::Secret {
             command: Some(SecretCommand::Rotate(arguments)),

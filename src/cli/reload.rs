@@ -7,14 +7,15 @@ use super::admin_target;
 use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
-use chinthe_config::{self as config, Config, ErrorReport};
+use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_report::admin::{self, ReloadScope, Reloaded};
-use chinthe_report::status::Status;
+use chinthe_report::status::{APPLY_COMMAND, Status};
 
 pub(super) fn run(
     node: &ChangeArguments,
     cluster: bool,
     without: Vec<String>,
+    force: bool,
 ) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(node)?;
     // With `--admin`, the node may be on another host.
@@ -22,19 +23,13 @@ pub(super) fn run(
     let before = is_local
         .then(|| admin::fetch_status(&target).ok())
         .flatten();
-    let reminder = |name| {
-        format!(
-            "note: `{name}` is left out; copy the file to it before it starts, or it serves with the old one\n"
-        )
-    };
-    let reminders: String = without.iter().map(reminder).collect();
     let scope = if cluster {
-        ReloadScope::Cluster { without }
+        ReloadScope::Cluster { without, force }
     } else {
-        ReloadScope::Node
+        ReloadScope::Node { force }
     };
     let reloaded = admin::reload(&target, token.as_deref(), &scope)?;
-    print(&(summary(&reloaded) + &reminders))?;
+    print(&summary(&reloaded))?;
     match before {
         Some((_, before)) => print(&firewall_findings(&node.target.config, &reloaded, &before)),
         None => Ok(()),
@@ -73,11 +68,23 @@ pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorR
     )?))
 }
 
+pub(super) fn left_out_note(node: &str) -> String {
+    format!(
+        "note: `{node}` is left out, and keeps its old configuration; when it is back, run `{APPLY_COMMAND}` on a node that has the new file\n"
+    )
+}
+
+pub(super) fn warning_text(warning: &Failure) -> String {
+    let hint = warning.hint.as_deref().unwrap_or_default();
+    format!("warning: {warning}\nhint: {hint}\n")
+}
+
 fn summary(
     Reloaded {
         config,
         changed,
         others,
+        left_out,
         other_admin_listeners,
         warnings,
     }: &Reloaded,
@@ -87,10 +94,7 @@ fn summary(
     } else {
         changed.join(", ")
     };
-    let differing = others.iter().filter(|(_, other)| *other != config);
-    let differing = differing.map(|(node, _)| {
-        format!("note: `{node}` still has another configuration; copy the file to it\n")
-    });
+    let left_out = left_out.iter().map(|node| left_out_note(node));
     let others = others
         .iter()
         .map(|(node, config)| format!("also reloaded: {node} (config {config:.8})\n"));
@@ -99,17 +103,11 @@ fn summary(
             "note: the configuration file of `{node}` differs in `admin.listen` or `admin.socket`\n"
         )
     });
-    let warnings = warnings.iter().map(|warning| {
-        format!(
-            "warning: {}\nhint: {}\n",
-            warning.message,
-            warning.hint.as_deref().unwrap_or_default()
-        )
-    });
+    let warnings = warnings.iter().map(warning_text);
     format!(
         "reloaded: {changes} (config {config:.8})\n{}",
         others
-            .chain(differing)
+            .chain(left_out)
             .chain(notes)
             .chain(warnings)
             .collect::<String>()

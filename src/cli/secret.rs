@@ -79,7 +79,13 @@ pub(super) fn rotate(arguments: &RotateArguments) -> Result<(), ErrorReport> {
         target: local,
         token_file: None,
     })?;
-    let reload = || admin::reload(&target, token.as_deref(), &admin::ReloadScope::Node);
+    let reload = || {
+        admin::reload(
+            &target,
+            token.as_deref(),
+            &admin::ReloadScope::Node { force: false },
+        )
+    };
     let id = secret_id(new.as_bytes());
 
     let (_, status) = admin::fetch_status(&target)?;

@@ -63,7 +63,9 @@ mod vip;
 
 mod control;
 
-pub use self::control::{Core, SavedState, ideal_answer, notify, round, supervisor, watch};
+pub use self::control::{
+    Core, Outlook, SavedState, ideal_answer, notify, round, supervisor, watch,
+};
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, MemberGossip, Output, Transfers};

@@ -1,25 +1,54 @@
-//! Whether the backends accept connections.
+//! The results of the trial's run of all checks: the health checks of the backends, and `[[check]]`.
 
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::names::resolve;
-use super::{Case, Finding, in_parallel};
-use chinthe_config::{Backend, Endpoint, Service, Transport};
-use chinthe_health as health;
+use super::{Case, Finding, Level, as_daemon};
+use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
+use chinthe_core::{CheckFailure, CommandFailure, Tracked};
+use chinthe_health::{self as health, trial::Results};
+use chinthe_node::trial::{self, Trial};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+const NO_RESULT_HINT: &str = "`chinthe status` shows the result of a running node";
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
-    let services = case
-        .config
+    let mut config = case.config.clone();
+    if let Err(failure) = health::read_client_certificates(&mut config, config::files::open) {
+        return vec![failure.into()];
+    }
+    let trial = Trial {
+        config: &config,
+        running: None,
+    };
+    let results = match as_daemon(&case.file, &config, || trial.run_checks()) {
+        Ok(results) => results,
+        Err(failure) => return vec![Finding::skipped(failure, "correct the other errors first")],
+    };
+    let mut findings: Vec<_> = config
         .services
         .iter()
-        .filter(|service| service.transport == Transport::Tcp);
-    in_parallel(services, |service| {
-        judge(service, in_parallel(&service.backends, connect))
-    })
-    .concat()
+        .flat_map(|service| judge(service, &results))
+        .collect();
+    findings.extend(
+        config
+            .checks
+            .iter()
+            .map(|check| judge_check(case, check, &results)),
+    );
+    if let Some(baseline) = &case.baseline
+        && !baseline.runs(&config)
+        && findings.iter().all(|finding| finding.level != Level::Error)
+        && let Err(refused) = trial::judge(
+            &[(&baseline.node, &trial.forecast_from(baseline, &results))],
+            false,
+        )
+    {
+        let hint = "`chinthe reload` would refuse this file; `chinthe apply --dry-run FILE` tries it on all nodes";
+        findings.push(Finding::error(refused.first_message(), hint));
+    }
+    findings
 }
 
 /// The address of a backend, or those that its name has now.
@@ -29,7 +58,7 @@ pub(super) fn addresses(backend: &Backend) -> Result<Vec<SocketAddr>, String> {
         Endpoint::Address(address) => vec![*address],
         Endpoint::Name(name, port) => look_up(name, *port)?,
         Endpoint::Service(name) => {
-            let hosts = health::look_up_blocking(name, CONNECT_TIMEOUT)?;
+            let hosts = health::look_up_blocking(name, LOOKUP_TIMEOUT)?;
             let addresses = hosts
                 .iter()
                 .filter_map(|(host, port)| look_up(host, *port).ok());
@@ -38,90 +67,106 @@ pub(super) fn addresses(backend: &Backend) -> Result<Vec<SocketAddr>, String> {
     })
 }
 
-/// Tries the addresses until one accepts connections on the backend's port, and on that of its
-/// health check.
-fn connect(backend: &Backend) -> Result<(), String> {
-    let addresses = addresses(backend)?;
-    let connect_to = |address: SocketAddr| {
-        let connected = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
-        connected
-            .map(drop)
-            .map_err(|error| format!("{address}: {error}"))
+fn judge_check(case: &Case, check: &Check, results: &Results) -> Finding {
+    let name = &check.name;
+    let failure = match results.checks.get(&check.id).and_then(Option::as_ref) {
+        None => return Finding::note(format!("check `{name}` has no result yet"), NO_RESULT_HINT),
+        Some(Ok(())) => return Finding::ok(format!("check `{name}` passes")),
+        Some(Err(failure)) => failure,
     };
-    let mut outcome = Err("its name has no address".to_owned());
-    for address in addresses {
-        let check = &backend.check;
-        let checked = SocketAddr::new(
-            check.address.unwrap_or(address.ip()),
-            check.port.unwrap_or(address.port()),
-        );
-        outcome = connect_to(address);
-        if outcome.is_ok() && checked != address {
-            outcome = connect_to(checked);
-        }
-        if outcome.is_ok() {
-            break;
-        }
+    let message = format!("check `{name}` fails: {failure}");
+    let mut tracks = case.config.vips.iter().flat_map(|vip| &vip.track);
+    let is_reversed = tracks.any(|track| track.what == Tracked::Check(check.id) && track.reverse);
+    if check.passes_on_one || is_reversed || matches!(failure, CommandFailure::Number(_)) {
+        Finding::note(message, "that can be intended for this kind of check")
+    } else {
+        Finding::warning(
+            message,
+            "look at the check; a command runs as the daemon's user, without privileges",
+        )
     }
-    outcome
 }
 
-/// One line for a service whose backends all answer, else one for each that doesn't.
-fn judge(service: &Service, outcomes: Vec<Result<(), String>>) -> Vec<Finding> {
+/// One line for a service whose backends all pass, else one for each that doesn't.
+fn judge(service: &Service, results: &Results) -> Vec<Finding> {
     let name = &service.name;
-    let count = outcomes.len();
+    let count = service.backends.len();
     if count == 0 {
         return vec![Finding::warning(
             format!("service `{name}` has no backends"),
             "add a `[[service.backend]]`",
         )];
     }
-    let answering = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-    if answering == count {
-        return vec![Finding::ok(format!(
-            "service `{name}`: all {count} backends accept connections"
-        ))];
-    }
-    let failed = service
+    if service
         .backends
         .iter()
-        .zip(outcomes)
-        .filter_map(|(backend, outcome)| {
-            let message = format!(
-                "backend `{name}/{}` is not reachable: {}",
-                backend.name,
-                outcome.err()?
-            );
-            let hint =
-                "start its program, open its port for this node, or look at this node's routes";
-            Some(if answering == 0 {
-                Finding::error(message, hint)
-            } else {
-                Finding::warning(message, hint)
-            })
-        });
-    failed.collect()
+        .all(|backend| backend.check.kind == HealthCheckKind::None)
+    {
+        return vec![Finding::ok(format!(
+            "service `{name}`: its backends have no health check"
+        ))];
+    }
+    let result_of = |backend: &Backend| results.backends.get(&backend.id)?.as_ref();
+    if service
+        .backends
+        .iter()
+        .all(|backend| result_of(backend) == Some(&Ok(())))
+    {
+        return vec![Finding::ok(format!(
+            "service `{name}`: all {count} backends pass their health check"
+        ))];
+    }
+    let all_fail = service
+        .backends
+        .iter()
+        .all(|backend| result_of(backend).is_some_and(Result::is_err));
+    let findings = service.backends.iter().filter_map(|backend| {
+        let subject = format!("backend `{name}/{}` ({})", backend.name, backend.address);
+        let Some(result) = result_of(backend) else {
+            return Some(Finding::note(
+                format!("{subject} has no result of its health check yet"),
+                NO_RESULT_HINT,
+            ));
+        };
+        let failure: &CheckFailure = result.as_ref().err()?;
+        let message = format!("{subject} fails its health check: {failure}");
+        let may_have_other_role =
+            backend.check.passes_on_one || backend.check.tests_role && !all_fail;
+        let hint = if failure.is_reply() {
+            "compare `check` with what the backend serves"
+        } else {
+            "start its program, open its port for this node, or look at this node's routes"
+        };
+        Some(if may_have_other_role && failure.is_reply() {
+            Finding::ok(format!("{subject} has another role: {failure}"))
+        } else if all_fail {
+            Finding::error(message, hint)
+        } else {
+            Finding::warning(message, hint)
+        })
+    });
+    findings.collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::doctor::Level;
 
     #[test]
-    fn a_backend_that_is_not_reachable_is_an_error_if_no_other_one_answers() {
+    fn a_backend_that_fails_its_check_is_an_error_if_no_other_one_passes() {
         let text = include_str!("../../config/post.toml");
         let (config, _) = chinthe_config::parse(text, "post.toml").expect("it is valid");
-        let service = &config.services[0];
         let levels = |outcomes: &[bool]| -> Vec<Level> {
-            let result = |ok: &bool| {
-                if *ok {
-                    Ok(())
-                } else {
-                    Err("connection refused".to_owned())
-                }
-            };
-            judge(service, outcomes.iter().map(result).collect())
+            let mut service = config.services[0].clone();
+            service.backends.truncate(outcomes.len());
+            let mut results = Results::default();
+            for (backend, passes) in service.backends.iter().zip(outcomes) {
+                results.backends.insert(
+                    backend.id,
+                    Some(passes.then_some(()).ok_or(CheckFailure::Refused)),
+                );
+            }
+            judge(&service, &results)
                 .into_iter()
                 .map(|finding| finding.level)
                 .collect()

@@ -12,15 +12,16 @@
 //! | `beacons` | whether the multicast advertisements of a holder arrive |
 //! | `vips` | whether each VIP is free, or held by the right machine |
 //! | `vrrp` | VRRP routers such as keepalived that use the same addresses |
-//! | `backends` | whether the backends accept connections |
+//! | `backends` | the results of all health checks and of `[[check]]` |
 //! | `kernel` | the kernel's features, the fence, sysctls, limits, permissions and the clock |
 //! | `forwarding` | whether the kernel and the firewall forward connections, and for which `sources`, by its `ruleset` |
 //! | `daemon` | what a running daemon reports |
 //!
 //! `admission` follows a packet through the ruleset, for all questions about the firewall.
 //!
-//! Each module of the table has a function that takes the [`Case`] and returns its findings. All of them run at
-//! the same time, after `peers`, whose answers show which node holds a VIP.
+//! Each module of the table has a function that takes the [`Case`] and returns its findings. Those that wait for the
+//! network run at the same time, after `peers`, whose answers show which node holds a VIP. `ports` and
+//! `backends` show the results of the node's own [`trial`].
 
 mod access;
 mod admission;
@@ -51,7 +52,9 @@ use std::thread;
 
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
-use chinthe_report::admin::{ServerAddress, fetch_status};
+use chinthe_node::trial::{self, Baseline};
+use chinthe_privileged::launcher::privileges::User;
+use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status};
 use chinthe_report::status::{Problem, ProblemText, Status};
 
 use self::names::HostWithLimit;
@@ -170,6 +173,8 @@ struct Case {
     is_witness: bool,
     /// Of the daemon on this host, if it runs.
     status: Option<Status>,
+    /// What the daemon on this host has and serves.
+    baseline: Option<Baseline>,
     /// A daemon has the admin socket, and doesn't answer.
     daemon_hangs: bool,
     interfaces: Vec<Interface>,
@@ -191,8 +196,7 @@ impl Case {
         let defaults = find_defaults(&config);
         set_defaults(&mut config, &defaults);
         let identity = config::identify(&config, node, &HostWithLimit)?;
-        let unit = Unit::read()
-            .filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok());
+        let unit = unit_of(file);
         let secret_file = match &unit {
             Some(unit) => unit
                 .variable(config::SECRET_FILE_VARIABLE)
@@ -205,6 +209,11 @@ impl Case {
             secret_file,
             unit,
             is_witness: config.cluster.witness.contains(&identity.name),
+            baseline: status.as_ref().and_then(|_| {
+                let mut baselines = admin_servers(&config)
+                    .filter_map(|server| fetch_baseline::<Baseline>(&server).ok());
+                baselines.find(|baseline| baseline.node == identity.name)
+            }),
             status,
             daemon_hangs,
             interfaces: config::interfaces::list(),
@@ -219,6 +228,11 @@ impl Case {
             case.config.checks.clear();
         }
         Ok(case)
+    }
+
+    /// Whether a daemon runs that doesn't report its baseline: it hangs, or is an earlier version.
+    fn lacks_baseline(&self) -> bool {
+        self.baseline.is_none() && (self.status.is_some() || self.daemon_hangs)
     }
 
     /// The finding for a problem that a running daemon would report, too.
@@ -257,20 +271,33 @@ impl Case {
 }
 
 /// Runs all checks for the node with this name, or for the one that the host determines. Takes up
-/// to 5 s.
+/// to 5 s, or 15 s with slow health checks.
 pub(crate) fn examine(
     file: &Path,
     config: Config,
     node: Option<&str>,
 ) -> Result<Vec<Finding>, Failure> {
     let mut case = Case::new(file, config, node)?;
+    let refusal = trial::check_host(
+        &mut case.config.clone(),
+        &case.identity,
+        case.baseline.as_ref(),
+    )
+    .err();
     let secret = config::read_secret(&case.secret_file);
     case.peers = peers::contact(&case, secret.as_ref().ok());
-    let checks: [fn(&Case) -> Vec<Finding>; 14] = [
-        files::check,
-        access::check,
-        interfaces::check,
-        ports::check,
+    let mut findings = [
+        files::check(&case),
+        access::check(&case),
+        interfaces::check(&case),
+        ports::check(&case),
+    ]
+    .concat();
+    // The trial ends at its first error. The modules above describe the common ones in more detail.
+    if !case.lacks_baseline() && findings.iter().all(|finding| finding.level != Level::Error) {
+        findings.extend(refusal.map(Finding::from));
+    }
+    let checks: [fn(&Case) -> Vec<Finding>; 10] = [
         firewall::check,
         names::check,
         peers::check,
@@ -282,7 +309,41 @@ pub(crate) fn examine(
         forwarding::check,
         daemon::check,
     ];
-    Ok(in_parallel(checks, |check| check(&case)).concat())
+    for finding in in_parallel(checks, |check| check(&case)).concat() {
+        if finding.level != Level::Error || !findings.contains(&finding) {
+            findings.push(finding);
+        }
+    }
+    Ok(findings)
+}
+
+/// The systemd unit, if it starts the node with `file`.
+fn unit_of(file: &Path) -> Option<Unit> {
+    Unit::read().filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok())
+}
+
+/// Runs `action` without privileges. If this process is root, it runs as the user of the daemon that
+/// is started with `file`.
+pub(crate) fn as_daemon<T: Send>(
+    file: &Path,
+    config: &Config,
+    action: impl FnOnce() -> Result<T, Failure> + Send,
+) -> Result<T, Failure> {
+    chinthe_proxy::raise_open_files_limit();
+    let of_unit = match unit_of(file) {
+        Some(unit) if rustix::process::geteuid().is_root() => unit.user().and_then(|name| {
+            User::with_groups(name, unit.value("Group"), unit.words("SupplementaryGroups")).ok()
+        }),
+        _ => None,
+    };
+    let user = of_unit
+        .filter(|user| user.name() != Some("root"))
+        .map_or_else(|| User::find(config.user.as_deref()), Ok);
+    user.and_then(|user| user.run(action)).map_err(|error| {
+        Failure::without_hint(format!(
+            "can't run the checks as the daemon's user: {error}"
+        ))
+    })?
 }
 
 /// Whether a systemd unit for chinthe is installed, and not masked.
@@ -343,16 +404,19 @@ fn in_parallel<T: Send, R: Send>(
     })
 }
 
-/// The status of the daemon that runs this node on this host.
-fn running_daemon(config: &Config, identity: &Identity) -> (Option<Status>, bool) {
+/// The addresses at which a daemon with this configuration answers on its host.
+pub(crate) fn admin_servers(config: &Config) -> impl Iterator<Item = ServerAddress> + use<> {
     let socket = config.admin.socket.clone().map(ServerAddress::Socket);
     let tcp = config
         .admin
         .listen
         .map(|address| ServerAddress::Tcp(address.ip().to_string(), address.port()));
-    let mut statuses = [socket, tcp]
-        .into_iter()
-        .flatten()
+    [socket, tcp].into_iter().flatten()
+}
+
+/// The status of the daemon that runs this node on this host.
+fn running_daemon(config: &Config, identity: &Identity) -> (Option<Status>, bool) {
+    let mut statuses = admin_servers(config)
         .filter_map(|target| fetch_status(&target).ok())
         .peekable();
     let accepts = |path| std::os::unix::net::UnixStream::connect(path).is_ok();

@@ -2,14 +2,13 @@
 //! programs, which have to be in the host's network.
 
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, SocketAddrV4, TcpListener, UdpSocket};
+use std::net::{SocketAddr, SocketAddrV4};
 
 use socket2::{Domain, Socket, Type};
 
 use super::{Case, Finding};
-use chinthe_peers as peers;
+use chinthe_node::trial::{PortState, PortUse, try_ports};
 use chinthe_privileged::probes::published_ports;
-use chinthe_proxy as proxy;
 use chinthe_wire::beacon;
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
@@ -17,44 +16,23 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     let mut add = |address: SocketAddr, purpose: &str, bound| {
         findings.push(judge(case, &format!("{address}{purpose}"), address, bound));
     };
-    let own = SocketAddr::new(case.identity.address, peers::PORT);
-    add(
-        own,
-        "/udp, for the other nodes",
-        UdpSocket::bind(own).map(drop),
-    );
+    for (purpose, address, state) in try_ports(&case.config, &case.identity, case.baseline.as_ref())
+    {
+        let purpose = match purpose {
+            PortUse::Peers => "/udp, for the other nodes",
+            PortUse::Admin => ", `admin.listen`",
+            PortUse::NodePort => ", `admin.node_port`",
+            PortUse::Service(name) => &format!(", service `{name}`"),
+        };
+        add(address, purpose, state);
+    }
     if !case.config.vips.is_empty() {
         let group = SocketAddr::from(SocketAddrV4::new(beacon::GROUP, beacon::PORT));
         add(
             group,
             "/udp, for multicast advertisements",
-            bind_shared(group),
+            bind_shared(group).map(|()| PortState::Free),
         );
-    }
-    if let Some(address) = case.config.admin.listen {
-        add(
-            address,
-            ", `admin.listen`",
-            TcpListener::bind(address).map(drop),
-        );
-    }
-    if let Some(node) = &case.config.admin.node_port {
-        let address = SocketAddr::new(case.identity.address, node.port);
-        add(
-            address,
-            ", `admin.node_port`",
-            TcpListener::bind(address).map(drop),
-        );
-    }
-    for service in &case.config.services {
-        let purpose = format!(", service `{}`", service.name);
-        for &address in &service.listeners {
-            add(
-                address,
-                &purpose,
-                proxy::check_port_is_free(service.transport, address),
-            );
-        }
     }
     findings.extend(check_local_ports(case));
     findings
@@ -88,14 +66,23 @@ fn bind_shared(address: SocketAddr) -> io::Result<()> {
     socket.bind(&address.into())
 }
 
-fn judge(case: &Case, what: &str, address: SocketAddr, bound: io::Result<()>) -> Finding {
-    let Err(error) = bound else {
-        return Finding::ok(format!("port {what}: free"));
+fn judge(case: &Case, what: &str, address: SocketAddr, state: io::Result<PortState>) -> Finding {
+    let error = match state {
+        Ok(PortState::Free) => return Finding::ok(format!("port {what}: free")),
+        Ok(PortState::Own) => {
+            return Finding::ok(format!("port {what}: used by the running daemon"));
+        }
+        Ok(PortState::Privileged) => ErrorKind::PermissionDenied.into(),
+        Err(error) => error,
     };
     match error.kind() {
-        ErrorKind::AddrInUse if case.status.is_some() || case.daemon_hangs => {
-            Finding::ok(format!("port {what}: used by the running daemon"))
-        }
+        ErrorKind::AddrInUse if case.lacks_baseline() => Finding::skipped(
+            format!("port {what}: in use, and the daemon doesn't report which ports it has"),
+            format!(
+                "`ss -lntup 'sport = :{}'` shows the program",
+                address.port()
+            ),
+        ),
         ErrorKind::AddrInUse => Finding::error(
             format!("port {what}: in use by another program"),
             format!(

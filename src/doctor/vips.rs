@@ -3,7 +3,7 @@
 //! Without privileges, the kernel's own ARP or ND shows whether a machine has an address: this host
 //! sends a datagram to it, and looks for the answer in the kernel's table.
 
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use super::vrrp::is_running;
@@ -11,9 +11,6 @@ use super::{Case, Finding, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
 
-/// Nothing listens on the discard port (RFC 863), but a machine with the address refuses the
-/// connection.
-const DISCARD: u16 = 9;
 /// A machine answers ARP within milliseconds. The kernel repeats its request after 1 s.
 const TIMEOUT: Duration = Duration::from_millis(1200);
 
@@ -214,15 +211,7 @@ fn advertised<'a>(
 
 /// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
 pub(super) fn send_and_connect(ip: IpAddr) -> bool {
-    let address = SocketAddr::new(ip, DISCARD);
-
-    if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {
-        let _ = socket.send_to(&[], address);
-    }
-    match TcpStream::connect_timeout(&address, TIMEOUT) {
-        Ok(_) => true,
-        Err(error) => error.kind() == std::io::ErrorKind::ConnectionRefused,
-    }
+    chinthe_node::trial::send_and_connect(ip, TIMEOUT)
 }
 
 /// The MAC address that the kernel has learned for an address.

@@ -24,10 +24,10 @@ use chinthe_core::{Advice, BackendId};
 /// one.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks begin in groups. The thread wakes once for a group, and has few sockets open at a time.
-const GROUP_SIZE: usize = 100;
+pub(super) const GROUP_SIZE: usize = 100;
 /// The time between the first checks of two groups: 5,000 backends take a second. Later checks keep
 /// the distance.
-const GROUP_DISTANCE: Duration = Duration::from_millis(20);
+pub(super) const GROUP_DISTANCE: Duration = Duration::from_millis(20);
 /// Checks begin at multiples of this part of their interval, so that a group stays together.
 const STEPS_PER_INTERVAL: u32 = 100;
 
@@ -336,9 +336,7 @@ impl AddressCheck {
         if let Some(address) = self.address {
             self.closed_ports.check(address).await?;
         }
-        let target = &self.target;
-        let check = &target.check;
-        let timeout = target.check.timeout;
+        let timeout = self.target.check.timeout;
         let Some(address) = self.address else {
             // If the first lookup finds addresses, their tasks replace this one.
             let has_none = |known: &Known| known.as_ref().is_some_and(BTreeSet::is_empty);
@@ -349,17 +347,29 @@ impl AddressCheck {
                 _ => Err(CheckFailure::Resolve),
             };
         };
+        self.target.run_check(address, drain_status).await
+    }
+}
+
+impl CheckedBackend {
+    /// Runs the health check of one address once.
+    pub(super) async fn run_check(
+        &self,
+        address: SocketAddr,
+        drain_status: Option<u16>,
+    ) -> Result<Passed, CheckFailure> {
+        let check = &self.check;
         match &check.kind {
             // It has a time limit of its own, and some time to end afterwards.
-            HealthCheckKind::Exec(command) => Box::pin(run_command(target, command, address))
+            HealthCheckKind::Exec(command) => Box::pin(run_command(self, command, address))
                 .await
                 .map(|()| Passed::Up),
             _ => {
                 Probe {
                     check,
                     address,
-                    host: &target.endpoint.host(),
-                    timeout,
+                    host: &self.endpoint.host(),
+                    timeout: check.timeout,
                     drain_status,
                 }
                 .run()

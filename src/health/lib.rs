@@ -31,6 +31,7 @@ mod service_records;
 mod steps;
 mod tls;
 mod tracked;
+pub mod trial;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -85,6 +85,19 @@ impl Addresses {
     }
 }
 
+/// The addresses that a backend has now; none if the lookup fails.
+pub(super) async fn look_up_once(endpoint: &Endpoint, family: Family) -> Vec<SocketAddr> {
+    let mut name = match endpoint {
+        Endpoint::Address(address) => return vec![*address],
+        Endpoint::Name(host, port) => Name::of_host(host, *port),
+        Endpoint::Service(name) => Name::of_service(name),
+    };
+    // After an error, the other hosts of SRV records still have their addresses.
+    let _ = name.look_up(family).await;
+    let resolved = name.addresses().into_iter().take(MAX_ADDRESSES);
+    resolved.map(|resolved| resolved.address).collect()
+}
+
 async fn look_up_repeatedly(
     mut name: Name,
     family: Family,

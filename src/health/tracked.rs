@@ -23,25 +23,7 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
     let mut agent = Agent::default();
     let mut has_failed = false;
     loop {
-        let outcome = match check.kind.clone() {
-            CheckKind::Command(command) => Some(commands::run(&command, &[], check.timeout).await),
-            CheckKind::Interface(name) => Some(check_interface(name)),
-            CheckKind::Server(server) => Some(
-                match check_server(&server, check.timeout, &mut agent).await {
-                    Err(CheckFailure::Resources) => Err(CommandFailure::Resources),
-                    outcome => outcome.map_err(|failure| CommandFailure::Server(failure.into())),
-                },
-            ),
-            CheckKind::Process(name) => Some(
-                spawn_blocking(|| check_process(name))
-                    .await
-                    .unwrap_or(Err(CommandFailure::Resources)),
-            ),
-            // The file system may not answer. Then the latest result stays.
-            CheckKind::File(path) => spawn_blocking(move || check_file(&path))
-                .await
-                .unwrap_or(Some(Err(CommandFailure::Resources))),
-        };
+        let outcome = run_once(&check, &mut agent).await;
         let Some(outcome) = outcome else {
             report(HealthReport::EmptyFile { check: check.id });
             sleep(check.interval).await;
@@ -61,6 +43,32 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
             });
         }
         sleep(check.interval).await;
+    }
+}
+
+/// `None` if the check reads a file, and that is empty.
+pub(super) async fn run_once(
+    check: &Check,
+    agent: &mut Agent,
+) -> Option<Result<(), CommandFailure>> {
+    match check.kind.clone() {
+        CheckKind::Command(command) => Some(commands::run(&command, &[], check.timeout).await),
+        CheckKind::Interface(name) => Some(check_interface(name)),
+        CheckKind::Server(server) => {
+            Some(match check_server(&server, check.timeout, agent).await {
+                Err(CheckFailure::Resources) => Err(CommandFailure::Resources),
+                outcome => outcome.map_err(|failure| CommandFailure::Server(failure.into())),
+            })
+        }
+        CheckKind::Process(name) => Some(
+            spawn_blocking(|| check_process(name))
+                .await
+                .unwrap_or(Err(CommandFailure::Resources)),
+        ),
+        // The file system may not answer. Then the latest result stays.
+        CheckKind::File(path) => spawn_blocking(move || check_file(&path))
+            .await
+            .unwrap_or(Some(Err(CommandFailure::Resources))),
     }
 }
 

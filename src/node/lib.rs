@@ -22,6 +22,8 @@ mod guard_supervisor;
 
 mod cluster;
 
+pub mod trial;
+
 mod services;
 
 mod report;

@@ -63,6 +63,26 @@ impl ErrorReport {
         }
     }
 
+    /// Names the node that the errors are from.
+    #[must_use]
+    pub fn of_node(self, node: &str) -> Self {
+        Self {
+            lines: self
+                .lines
+                .replacen("error: ", &format!("error: node `{node}`: "), 1),
+            ..self
+        }
+    }
+
+    /// Appends the errors of another report.
+    #[must_use]
+    pub fn followed_by(self, next: &Self) -> Self {
+        Self {
+            lines: format!("{self}\n{next}"),
+            ..self
+        }
+    }
+
     /// The message of the first error, for logs.
     pub fn first_message(&self) -> &str {
         &self.first_message
@@ -84,14 +104,10 @@ impl From<Failure> for ErrorReport {
 
 impl FromIterator<Failure> for ErrorReport {
     fn from_iter<I: IntoIterator<Item = Failure>>(failures: I) -> Self {
-        let join = |first: Self, next: Self| Self {
-            lines: format!("{first}\n{next}"),
-            ..first
-        };
         failures
             .into_iter()
             .map(Self::from)
-            .reduce(join)
+            .reduce(|first, next| first.followed_by(&next))
             .unwrap_or_default()
     }
 }

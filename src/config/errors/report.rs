@@ -22,6 +22,14 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// The mistake as a reload reports it: the message begins with its line.
+    pub fn with_line(&self) -> Failure {
+        Failure {
+            message: format!("line {}: {}", self.line, self.message),
+            hint: self.hint.clone(),
+        }
+    }
+
     fn lines(&self, severity: &str, file: &str) -> String {
         let Self {
             line,

@@ -95,8 +95,25 @@ impl Vip {
     }
 
     /// Whether a listener at this address gets clients of the VIP.
-    pub(crate) fn is_served_at(&self, listen: IpAddr) -> bool {
+    pub fn is_served_at(&self, listen: IpAddr) -> bool {
         self.ips().any(|ip| includes(listen, ip))
+    }
+
+    /// The addresses at which no service listens, although the VIP is meant for services: it tracks
+    /// one, or has one at another address. Empty for a VIP with `local_ports`.
+    pub fn addresses_without_listener(&self, services: &[Service]) -> Vec<IpAddr> {
+        let tracks_service = self
+            .track
+            .iter()
+            .any(|track| matches!(track.what, Tracked::Service(_)));
+        if !self.local_ports.is_empty() || !(tracks_service || self.has_service) {
+            return Vec::new();
+        }
+        let has_listener = |ip: IpAddr| {
+            let mut listen = services.iter().flat_map(|service| &service.listen);
+            listen.any(|at| includes(at.ip(), ip))
+        };
+        self.ips().filter(|ip| !has_listener(*ip)).collect()
     }
 
     /// Whether any node has the priority of the address owner.

@@ -223,6 +223,14 @@ fn lint_quorum(cluster: &Section, config: &Config, findings: &mut Findings<'_>) 
 }
 
 fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findings<'_>) {
+    for ip in vip.addresses_without_listener(&config.services) {
+        let message = format!("no service listens at {ip} of vip {}", shown(&vip.name));
+        let wildcard = if ip.is_ipv4() { "0.0.0.0" } else { "[::]" };
+        let hint = format!(
+            "add `{wildcard}:PORT` to `listen` of a service; if a local program serves this address, set `local_ports`"
+        );
+        findings.lint(&section.span, message, hint);
+    }
     if vip.track.is_empty() && !config.services.is_empty() {
         let message = format!(
             "vip {} tracks no service: it stays on a node that can't serve",

@@ -5,6 +5,7 @@ mod agenda;
 mod ideal_guard;
 pub mod notify;
 mod orphans;
+mod outlook;
 mod path_plan;
 mod receive;
 pub mod round;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::ideal_guard::ideal_answer;
+pub use self::outlook::Outlook;
 pub use self::saved::SavedState;
 
 use self::advertise::Advertiser;

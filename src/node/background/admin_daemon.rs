@@ -154,6 +154,17 @@ impl Daemon for AdminDaemon {
         result
     }
 
+    fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
+        let (answer, result) = oneshot::channel();
+        let baseline = self.driver.ask(Notification::Baseline);
+        tokio::spawn(async move {
+            if let Ok(Ok(json)) = baseline.await.map(serde_json::to_value) {
+                let _ = answer.send(json);
+            }
+        });
+        result
+    }
+
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
         let launcher = Arc::clone(&self.launcher);
@@ -165,7 +176,7 @@ impl Daemon for AdminDaemon {
                 answer: Some(answer),
             };
             if if_new && !launcher.has_new_program() {
-                reload_requests.send(requester, ReloadScope::Node);
+                reload_requests.send(requester, ReloadScope::Node { force: false });
             } else {
                 driver.send(Notification::StartNewDaemon(StartReason::Replace {
                     changed: None,

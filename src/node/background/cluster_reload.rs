@@ -9,34 +9,40 @@
 //!   applies its files
 //! ```
 //!
-//! A dead node counts as a refusal, unless the operator leaves it out or the new file removes it.
+//! A dead or stopped node counts as a refusal, unless the operator leaves it out or the new file
+//! removes it. Each answer has the node's forecast, and the operator's node judges them together.
 //!
 //! Requests and answers are values in gossip, so they arrive in spite of lost datagrams. This runs
 //! on the background thread.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::background::inbox::Notification;
-use crate::background::reload::{Reloads, no_answer};
+use crate::background::reload::{Checks, Reloads, no_answer};
 use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{
     Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
 };
+use crate::trial::{Forecast, judge};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
 use chinthe_report::admin::{ReloadResult, Reloaded};
-use chinthe_report::status::{copy_command, diff_command};
+use chinthe_report::status::{APPLY_COMMAND, diff_command};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::{random, secret_id};
 
-/// How long the other nodes may take to answer the check step or the apply step of a reload.
-const STEP_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long the other nodes may take to answer the check step. It includes the time for their checks.
+const CHECK_TIMEOUT: Duration =
+    chinthe_health::trial::TIME_LIMIT.saturating_add(Duration::from_secs(6));
+/// How long the other nodes may take to answer the apply step.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often invalid files are read again.
 const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,10 +50,21 @@ const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
 /// Configuration files that have passed this node's checks, and wait for the apply step.
 struct CheckedFiles {
     files: Files,
-    config: Config,
+    node: String,
+    config: Arc<Config>,
+    forecast: Forecast,
     digest: String,
     secrets: Vec<Secret>,
     read_at: Instant,
+}
+
+/// The result of a check step that no node has refused.
+struct Accepted {
+    own: CheckedFiles,
+    /// The other nodes that take part, each with the digest of its files.
+    expected: BTreeMap<String, String>,
+    left_out: Vec<String>,
+    warnings: Vec<Failure>,
 }
 
 impl CheckedFiles {
@@ -95,16 +112,24 @@ impl<'a> ClusterReload<'a> {
     }
 
     /// Reloads all nodes except those in `without`, or none if one refuses its files.
-    pub(crate) async fn run(&self, by: String, without: &[String]) -> ReloadResult {
+    pub(crate) async fn run(&self, by: String, without: &[String], force: bool) -> ReloadResult {
         let id = u64::from_ne_bytes(random());
-        let (mut own, expected) = self.check_all(id, without).await.inspect_err(|refused| {
-            self.withdraw_request();
-            Event::ConfigReloadFailed {
-                error: refused.first_message(),
-                by: &by,
-            }
-            .emit();
-        })?;
+        let Accepted {
+            mut own,
+            expected,
+            left_out,
+            warnings,
+        } = self
+            .check_all(id, without, force)
+            .await
+            .inspect_err(|refused| {
+                self.withdraw_request();
+                Event::ConfigReloadFailed {
+                    error: refused.first_message(),
+                    by: &by,
+                }
+                .emit();
+            })?;
         let other_admin_listeners = self.nodes_with_other_admin_listeners(&own.config).await?;
         self.reloads
             .inbox
@@ -118,6 +143,7 @@ impl<'a> ClusterReload<'a> {
                     step: ReloadStep::Apply,
                 },
                 expected.keys(),
+                Instant::now() + APPLY_TIMEOUT,
             )
             .await?;
         // Without all answers the request stays in gossip, for nodes that receive it late.
@@ -134,11 +160,13 @@ impl<'a> ClusterReload<'a> {
         }
         let hint =
             "the other nodes have reloaded; `chinthe status` shows the configuration of each node";
-        let reloaded = self
+        let mut reloaded = self
             .apply(own, by)
             .await
             .map_err(|report| report.with_hint(hint))?;
+        reloaded.warnings.extend(warnings);
         Ok(Reloaded {
+            left_out,
             others: digests(applied, hint)?,
             other_admin_listeners,
             ..reloaded
@@ -158,14 +186,13 @@ impl<'a> ClusterReload<'a> {
             .collect())
     }
 
-    /// Runs the check step on all nodes. Returns this node's checked files, and the digest of each
-    /// other node's files.
+    /// Runs the check step on all nodes.
     async fn check_all(
         &self,
         id: u64,
         without: &[String],
-    ) -> Result<(CheckedFiles, BTreeMap<String, String>), ErrorReport> {
-        let own = self.check().await;
+        force: bool,
+    ) -> Result<Accepted, ErrorReport> {
         let View {
             mut members, names, ..
         } = self.view().await?;
@@ -174,11 +201,16 @@ impl<'a> ClusterReload<'a> {
             step: ReloadStep::Check,
         };
         self.publish(gossip_keys::left_out_nodes(without));
+        // All nodes run their checks at the same time.
+        self.publish(gossip_keys::reload_request(Some(request)));
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let own = self.check().await;
         if own.is_err() {
             // The other nodes probably have a copy of the file, and have to report it, too.
             self.collect(
                 request,
                 members.keys().filter(|name| !without.contains(name)),
+                deadline,
             )
             .await?;
         }
@@ -192,54 +224,50 @@ impl<'a> ClusterReload<'a> {
             let message = format!("`--without`: no other node is called `{name}`");
             return Err(Failure::new(message, "`chinthe status` lists the nodes").into());
         }
-        members.retain(|name, _| !without.contains(name));
-        members.retain(|_, member| !(member.is_dead && is_removed_by(&own.config, member)));
-        let mut checked = self.collect(request, members.keys()).await?;
-        for (name, member) in self.view().await?.members {
-            if member
-                .answer
-                .is_some_and(|answer| own.has_other_secret_than(&answer))
-                && let Some(outcome @ Ok(_)) = checked.get_mut(&name)
-            {
-                *outcome = Err("its secret file differs from that of this node".into());
-            }
-        }
+        let mut left_out: BTreeSet<String> =
+            names.into_iter().chain(members.keys().cloned()).collect();
+        members.retain(|name, member| {
+            !without.contains(name) && !member.node.is_removed_by(&own.config)
+        });
+        left_out.retain(|name| *name != own.node && !members.contains_key(name));
+        let mut checked = self.collect(request, members.keys(), deadline).await?;
+        let members = self.view().await?.members;
+        let mut forecasts = vec![(own.node.as_str(), &own.forecast)];
         let mut hints = vec!["no node has reloaded".to_owned()];
-        let mut dead = Vec::new();
-        for ((name, outcome), member) in checked.iter_mut().zip(members.values()) {
-            // A different file is an error only on a node that runs the same configuration as this
-            // one. Running configurations that differ may do so on purpose.
-            if member.has_same_config && outcome.as_ref().is_ok_and(|digest| *digest != own.digest)
-            {
-                *outcome = Err("its configuration file differs from that of this node".into());
-                let host = own
-                    .config
-                    .cluster
-                    .nodes
-                    .get(name)
-                    .map_or(name.clone(), ToString::to_string);
-                hints.push(format!(
-                    "`{}` shows the differences; to copy this node's file: `{}`",
-                    diff_command(&host),
-                    copy_command(&host)
-                ));
-            } else if member.is_dead && outcome.is_err() {
-                dead.push(&**name);
-                hints.push(if member.entries.is_empty() {
-                    format!("if `{name}` is gone for good, run `chinthe forget {name}`")
-                } else {
-                    format!(
-                        "if `{name}` is gone for good, remove it from `[cluster.nodes]` and `seeds`"
-                    )
-                });
+        let mut absent = Vec::new();
+        let mut differing = None;
+        for (name, member) in &members {
+            let Some(outcome) = checked.get_mut(name) else {
+                continue;
+            };
+            match (&outcome, &member.answer) {
+                (Ok(_), Some(answer)) if own.has_other_secret_than(answer) => {
+                    *outcome = Err("its secret file differs from that of this node".into());
+                }
+                (Ok(digest), _) if *digest != own.digest => {
+                    *outcome = Err("its configuration file differs from that of this node".into());
+                    differing.get_or_insert(&member.node.host);
+                }
+                (Ok(_), Some(answer)) => forecasts.push((name, &answer.forecast)),
+                (Err(_), _) if member.node.is_absent => {
+                    absent.push(name.as_str());
+                    hints.push(removal_hint(name, member));
+                }
+                _ => {}
             }
         }
-        if !dead.is_empty() {
+        if let Some(host) = differing {
+            hints.push(format!(
+                "`{}` shows the differences, and `{APPLY_COMMAND}` gives this node's file to all",
+                diff_command(host)
+            ));
+        }
+        if !absent.is_empty() {
             hints.insert(
                 1,
                 format!(
                     "`chinthe reload --cluster --without {}` reloads the others",
-                    dead.join(",")
+                    absent.join(",")
                 ),
             );
         }
@@ -248,8 +276,18 @@ impl<'a> ClusterReload<'a> {
                 "every node needs the same valid file; `--without NODE` leaves one out".into(),
             );
         }
-        let hint = &hints.join("; ");
-        Ok((own, digests(checked, hint)?))
+        let expected = digests(checked, &hints.join("; "))?;
+        let warnings = judge(&forecasts, force).map_err(|refused| {
+            self.reloads.store_refusal(&own.digest, &refused);
+            self.refused.notify_one();
+            refused.with_hint("no node has reloaded")
+        })?;
+        Ok(Accepted {
+            own,
+            expected,
+            left_out: left_out.into_iter().collect(),
+            warnings,
+        })
     }
 
     /// Publishes a request, and returns an outcome for each of the nodes.
@@ -257,9 +295,9 @@ impl<'a> ClusterReload<'a> {
         &self,
         request: StepRequest,
         nodes: impl Iterator<Item = &String>,
+        deadline: Instant,
     ) -> Result<BTreeMap<String, Outcome>, ErrorReport> {
         self.publish(gossip_keys::reload_request(Some(request)));
-        let deadline = Instant::now() + STEP_TIMEOUT;
         let mut outcomes = BTreeMap::new();
         for name in nodes {
             let outcome = loop {
@@ -270,11 +308,12 @@ impl<'a> ClusterReload<'a> {
                     }) if answer.request == request => {
                         break answer.outcome;
                     }
-                    Some(Member { is_dead: true, .. }) => {
+                    Some(member) if member.node.has_stopped => break Err("it is stopped".into()),
+                    Some(member) if member.node.is_absent => {
                         break Err("it is dead or can't be reached".into());
                     }
                     _ if Instant::now() > deadline => {
-                        break Err(format!("no answer within {STEP_TIMEOUT:?}"));
+                        break Err("no answer in time".into());
                     }
                     _ => sleep(POLL_INTERVAL).await,
                 }
@@ -340,6 +379,10 @@ impl<'a> ClusterReload<'a> {
                     request,
                     outcome,
                     admin_listeners,
+                    forecast: stored
+                        .get(&request.id)
+                        .map(|checked| checked.forecast.clone())
+                        .unwrap_or_default(),
                     secret_ids: stored
                         .get(&request.id)
                         .map(CheckedFiles::secret_ids)
@@ -355,29 +398,36 @@ impl<'a> ClusterReload<'a> {
         let read_at = Instant::now();
         let watch = |_: &ErrorReport| self.refused.notify_one();
         let files = self.reloads.read().await.inspect_err(watch)?;
-        let (config, digest, secrets) = self
+        let (valid, forecast) = self
             .reloads
             .try_out(files.clone())
             .await
             .inspect_err(watch)?;
         Ok(CheckedFiles {
             files,
-            config,
-            digest,
-            secrets,
+            node: valid.node.identity.name,
+            config: valid.node.config,
+            forecast,
+            digest: valid.node.digest,
+            secrets: valid.secrets,
             read_at,
         })
     }
 
     async fn apply(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
         if checked.read_at < self.latest_read.get() {
+            let accepted = checked.digest;
             checked = self.check().await?;
+            if checked.digest != accepted {
+                judge(&[(&checked.node, &checked.forecast)], false)?;
+            }
         }
         self.latest_read.set(checked.read_at);
         let (answer, result) = oneshot::channel();
         self.reloads
             .apply(
                 Ok(checked.files),
+                Checks::Skip,
                 Requester {
                     by,
                     answer: Some(answer),
@@ -413,12 +463,12 @@ impl<'a> ClusterReload<'a> {
     }
 }
 
-/// Whether the running configuration lists a member and `new` doesn't. A node that gets another
-/// address or name counts as removed.
-fn is_removed_by(new: &Config, member: &Member) -> bool {
-    let mut new_entries = new.cluster.named_nodes();
-    let is_kept = new_entries.any(|new| member.entries.iter().any(|old| old.is_same_node(&new)));
-    !member.entries.is_empty() && !is_kept
+fn removal_hint(name: &str, member: &Member) -> String {
+    if member.node.entries.is_empty() {
+        format!("if `{name}` is gone for good, run `chinthe forget {name}`")
+    } else {
+        format!("if `{name}` is gone for good, remove it from `[cluster.nodes]` and `seeds`")
+    }
 }
 
 /// Returns the configuration digest of each node or, if any node has failed, a report with all

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::background::reload::{Checked, Current};
 use crate::cluster::reload_messages::View;
+use crate::trial::Baseline;
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::ErrorReport;
 use chinthe_core::{BackendId, ServiceId, VipId};
@@ -61,6 +62,8 @@ pub(crate) enum Notification {
         is_signal: bool,
         answer: oneshot::Sender<Current>,
     },
+    /// `doctor` or `apply` tries a file in its own process.
+    Baseline(oneshot::Sender<Baseline>),
     StartNewDaemon(StartReason),
     /// The configuration files were read again and checked. The driver applies them, or reports the
     /// error.

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use crate::background::cluster_reload::ClusterReload;
 use crate::background::inbox::{InboxSender, Notification};
-use crate::background::reload::Reloads;
+use crate::background::reload::{Checks, Reloads};
 use crate::cluster::reload_messages::Requests;
 use crate::report::observer::Observer;
 use crate::upgrade::{Requester, StartReason};
@@ -131,6 +131,8 @@ impl Background {
                         _ = stopped => {}
                     }
                 });
+                // The checks of a trial must not delay the end of the process.
+                runtime.shutdown_timeout(Duration::from_millis(500));
             })?;
         Ok(Self {
             stop: Some(stop),
@@ -167,16 +169,21 @@ async fn read_configuration(
         reloads.report_other_files(restored).await;
     }
     while let Some(ReloadRequest { requester, scope }) = requests.recv().await {
-        if let ReloadScope::Cluster { without } = scope {
-            // Skip a cluster reload whose client has disconnected, because no operator would see
-            // the result.
-            if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
-                let _ = answer.send(cluster_reload.run(requester.by, &without).await);
+        match scope {
+            ReloadScope::Cluster { without, force } => {
+                // Skip a cluster reload whose client has disconnected, because no operator would see
+                // the result.
+                if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
+                    let _ = answer.send(cluster_reload.run(requester.by, &without, force).await);
+                }
             }
-            continue;
+            ReloadScope::Node { force } => {
+                cluster_reload.discard_checked_files();
+                reloads
+                    .apply(reloads.read().await, Checks::Run { force }, requester)
+                    .await;
+            }
         }
-        cluster_reload.discard_checked_files();
-        reloads.apply(reloads.read().await, requester).await;
     }
 }
 
@@ -231,7 +238,7 @@ async fn handle_signals(
                     by: "SIGHUP".into(),
                     answer: None,
                 },
-                ReloadScope::Node,
+                ReloadScope::Node { force: false },
             ),
             Signal::USR2 => {
                 let requester = Requester {

@@ -3,6 +3,7 @@
 //! This runs on the background thread, because reading the files and opening listeners wait for the
 //! launcher.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -14,9 +15,9 @@ use crate::setup::Node;
 use crate::setup::errors::launcher_error;
 use crate::setup::listeners::{self, Listener, Opened};
 use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::setup::voters::RunningVoters;
+use crate::trial::{Baseline, Forecast, Trial, judge};
 use crate::upgrade::{Requester, StartReason, check_node_port_is_free};
-use chinthe_config::{self as config, Config, ErrorReport, Failure, Lint, Secret};
+use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_report::admin::{ReloadResult, Reloaded};
@@ -39,8 +40,33 @@ pub(crate) enum Method {
     NewDaemon,
 }
 
-/// The running node with its listeners and voters, or why its configuration can't change now.
-pub(crate) type Current = Result<(Node, BTreeSet<Listener>, Option<RunningVoters>), ErrorReport>;
+/// What a reload needs to know from the driver.
+#[derive(Debug)]
+pub(crate) struct RunningNode {
+    pub(crate) node: Node,
+    pub(crate) in_use: BTreeSet<Listener>,
+    pub(crate) baseline: Baseline,
+}
+
+/// The running node, or why its configuration can't change now.
+pub(crate) type Current = Result<RunningNode, ErrorReport>;
+
+/// Whether a reload runs the new and changed checks first.
+#[derive(Clone, Copy)]
+pub(crate) enum Checks {
+    /// With `force`, a predicted outage is only a warning.
+    Run { force: bool },
+    /// The check step of a cluster reload has run them.
+    Skip,
+}
+
+/// A refusal whose cause is too costly to try again and again: a check has failed, or a new daemon.
+#[derive(Clone)]
+struct Refusal {
+    /// The digest of the refused configuration.
+    digest: String,
+    error: String,
+}
 
 /// Reads and checks the configuration files for a reload, and passes the result to the driver.
 pub(crate) struct Reloads {
@@ -49,6 +75,7 @@ pub(crate) struct Reloads {
     /// Allows one reload at a time. The result of a check is valid only for the configuration that
     /// was running during the check.
     turn: Mutex<()>,
+    refusal: RefCell<Option<Refusal>>,
 }
 
 impl Reloads {
@@ -57,6 +84,7 @@ impl Reloads {
             launcher,
             inbox,
             turn: Mutex::new(()),
+            refusal: RefCell::new(None),
         }
     }
 
@@ -70,69 +98,89 @@ impl Reloads {
 
     /// Checks the files, and passes the result to the driver, which applies them or reports why
     /// they are refused.
-    pub(crate) async fn apply(&self, files: Result<Files, ErrorReport>, mut requester: Requester) {
+    pub(crate) async fn apply(
+        &self,
+        files: Result<Files, ErrorReport>,
+        checks: Checks,
+        mut requester: Requester,
+    ) {
         let _turn = self.turn.lock().await;
-        let Some(current) = self.current(requester.answer.is_none()).await else {
+        let is_signal = requester.answer.is_none();
+        let Some(current) = self.current(is_signal).await else {
             return;
         };
-        let checked = match files {
-            Ok(files) => self.check(files, current, false).await,
+        let tried = run_blocking(move || try_for_reload(&files?, &current?, checks)).await;
+        // The checks can take seconds, in which listeners and voters can change.
+        let Some(current) = self.current(is_signal).await else {
+            return;
+        };
+        let checked = match tried {
+            Ok((valid, warnings)) => {
+                requester.answer = requester
+                    .answer
+                    .map(|answer| with_warnings(answer, warnings));
+                let launcher = Arc::clone(&self.launcher);
+                run_blocking(move || current?.prepare(valid, &launcher, false)).await
+            }
             Err(refused) => Err(refused),
         };
-        if let Ok(checked) = &checked {
-            requester.answer = requester
-                .answer
-                .map(|answer| with_warnings(answer, &checked.valid.lints));
-        }
-        self.inbox.send(Notification::Reload(checked, requester));
+        self.inbox
+            .send(Notification::Reload(checked.map(Box::new), requester));
     }
 
-    /// A dry run: makes all checks of a reload, and changes nothing. Returns the configuration, its
-    /// digest and the secrets.
-    pub(crate) async fn try_out(
-        &self,
-        files: Files,
-    ) -> Result<(Config, String, Vec<Secret>), ErrorReport> {
+    /// A dry run: makes the whole trial of a reload, and changes nothing.
+    pub(crate) async fn try_out(&self, files: Files) -> Result<(Valid, Forecast), ErrorReport> {
         let _turn = self.turn.lock().await;
-        let current = self.current(false).await.ok_or_else(no_answer)?;
-        let Checked { valid, method, .. } = *self.check(files, current, true).await?;
-        let digest = match method {
-            Method::InPlace(_) => valid.node.digest,
-            Method::NewDaemon => {
-                let result = self
-                    .inbox
-                    .ask(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
-                result.await.map_err(|_| no_answer())??
-            }
-        };
-        Ok((
-            Arc::unwrap_or_clone(valid.node.config),
-            digest,
-            valid.secrets,
-        ))
+        self.refusal.take();
+        let running = self.current(false).await.ok_or_else(no_answer)??;
+        let (running, mut valid, needs_new_daemon) = self.try_on_host(files, running).await?;
+        if needs_new_daemon {
+            let result = self
+                .inbox
+                .ask(|answer| Notification::StartNewDaemon(StartReason::Trial(answer)));
+            let result = result.await.map_err(|_| no_answer())?;
+            valid.node.digest =
+                result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
+        }
+        run_blocking(move || {
+            let forecast = running.forecast(&valid)?;
+            Ok((valid, forecast))
+        })
+        .await
     }
 
-    /// Reports to the driver whether the next start would refuse the files on disk. Returns true if
-    /// they are known to be valid.
+    /// Lets the configuration with this digest count as refused until the next trial.
+    pub(crate) fn store_refusal(&self, digest: &str, error: &ErrorReport) {
+        self.refusal.replace(Some(Refusal {
+            digest: digest.to_owned(),
+            error: error.first_message().to_owned(),
+        }));
+    }
+
+    /// Reports to the driver whether the files on disk are still refused. Returns true if they are
+    /// known to be valid.
     pub(crate) async fn report_validity(&self) -> bool {
         let _turn = self.turn.lock().await;
-        let Some(Ok((node, in_use, _))) = self.current(false).await else {
+        let Some(Ok(running)) = self.current(false).await else {
             return false;
         };
-        let files = self.read().await;
-        let check = move || -> Result<Valid, ErrorReport> {
-            let running = Running::new(&node, in_use.iter().map(Listener::port).collect(), None);
-            Ok(validate(
-                &files?,
-                |_| Ok(node.identity),
-                Before::Running(&running),
-            )?)
+        let tried = async { self.try_on_host(self.read().await?, running).await };
+        let error = match tried.await {
+            Ok((running, valid, _)) => {
+                let is_pending = |refusal: &Refusal| {
+                    refusal.digest == valid.node.digest && refusal.digest != running.node.digest
+                };
+                self.refusal
+                    .borrow()
+                    .clone()
+                    .filter(is_pending)
+                    .map(|refusal| refusal.error)
+            }
+            Err(refused) => Some(refused.first_message().to_owned()),
         };
-        let error = spawn_blocking(check).await.ok().and_then(Result::err);
-        self.inbox.send(Notification::InvalidFiles(
-            error.as_ref().map(|error| error.first_message().to_owned()),
-        ));
-        error.is_none()
+        let is_valid = error.is_none();
+        self.inbox.send(Notification::InvalidFiles(error));
+        is_valid
     }
 
     /// After a crash the daemon restarts with the last working files, whose digest is `restored`.
@@ -148,10 +196,10 @@ impl Reloads {
         else {
             return;
         };
-        let Some(current @ Ok(_)) = self.current(false).await else {
+        let Some(Ok(running)) = self.current(false).await else {
             return;
         };
-        let refused = self.check(files, current, true).await.err().unwrap_or_else(|| {
+        let refused = self.try_on_host(files, running).await.err().unwrap_or_else(|| {
             let message = "the files differ from those of the last reload, and the restart after a crash has not applied them";
             Failure::new(message, "`chinthe reload` applies them").into()
         });
@@ -173,44 +221,96 @@ impl Reloads {
             .ok()
     }
 
-    async fn check(
+    /// The trial without the checks. The returned flag is true if the reload needs a new daemon.
+    async fn try_on_host(
         &self,
         files: Files,
-        current: Current,
-        is_trial: bool,
-    ) -> Result<Box<Checked>, ErrorReport> {
-        let (node, in_use, voters) = current?;
+        running: RunningNode,
+    ) -> Result<(RunningNode, Valid, bool), ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
-        let check = move || {
-            let ports = in_use.iter().map(Listener::port).collect();
-            let running = Running::new(&node, ports, voters);
-            // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
-            // reload starts a new daemon, which identifies the node again.
-            let valid = validate(&files, |_| Ok(node.identity), Before::Running(&running))?;
-            valid.log_warnings();
-            Ok(Box::new(prepare(
-                &node.config,
-                &in_use,
-                &running,
-                valid,
-                &launcher,
-                is_trial,
-            )?))
-        };
-        spawn_blocking(check).await.map_err(|_| no_answer())?
+        run_blocking(move || {
+            let checked = running.prepare(running.validate(&files)?, &launcher, true)?;
+            Ok((
+                running,
+                checked.valid,
+                matches!(checked.method, Method::NewDaemon),
+            ))
+        })
+        .await
     }
+}
+
+impl RunningNode {
+    fn validate(&self, files: &Files) -> Result<Valid, ErrorReport> {
+        // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
+        // reload starts a new daemon, which identifies the node again.
+        let identity = self.node.identity.clone();
+        Ok(validate(
+            files,
+            |_| Ok(identity),
+            Before::Running(&self.baseline.running),
+        )?)
+    }
+
+    fn forecast(&self, valid: &Valid) -> Result<Forecast, Failure> {
+        let trial = Trial {
+            config: &valid.node.config,
+            running: Some(&self.node.config),
+        };
+        trial.forecast(&self.baseline)
+    }
+
+    fn prepare(
+        &self,
+        valid: Valid,
+        launcher: &Launcher,
+        is_trial: bool,
+    ) -> Result<Checked, ErrorReport> {
+        let running = &self.baseline.running;
+        running.check_voters(&valid.node.config)?;
+        Ok(prepare(
+            &self.node.config,
+            &self.in_use,
+            running,
+            valid,
+            launcher,
+            is_trial,
+        )?)
+    }
+}
+
+/// Returns the validated files with the warnings about them, and logs these.
+fn try_for_reload(
+    files: &Files,
+    running: &RunningNode,
+    checks: Checks,
+) -> Result<(Valid, Vec<Failure>), ErrorReport> {
+    let valid = running.validate(files)?;
+    valid.log_warnings();
+    let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
+    if let Checks::Run { force } = checks
+        && valid.node.config != running.node.config
+    {
+        let forecast = running.forecast(&valid)?;
+        for warning in judge(&[(&running.baseline.node, &forecast)], force)? {
+            tracing::warn!("{warning}");
+            warnings.push(warning);
+        }
+    }
+    Ok((valid, warnings))
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ErrorReport> + Send + 'static,
+) -> Result<T, ErrorReport> {
+    spawn_blocking(work).await.map_err(|_| no_answer())?
 }
 
 /// Returns a sender that adds the warnings of the new file to a result, and sends it to `answer`.
 fn with_warnings(
     answer: oneshot::Sender<ReloadResult>,
-    lints: &[Lint],
+    warnings: Vec<Failure>,
 ) -> oneshot::Sender<ReloadResult> {
-    let describe = |lint: &Lint| Failure {
-        message: format!("line {}: {}", lint.line, lint.message),
-        hint: lint.hint.clone(),
-    };
-    let warnings = lints.iter().map(describe).collect();
     let (sender, result) = oneshot::channel::<ReloadResult>();
     tokio::spawn(async move {
         if let Ok(result) = result.await {

@@ -70,6 +70,8 @@ const MAX_TEXT_LENGTH: usize = 1500;
 /// A configuration error is cut to this many characters for gossip. JSON needs up to six bytes for
 /// one character.
 const MAX_ERROR_LENGTH: usize = 200;
+/// The bytes of a forecast in gossip. Findings that exceed them are left out.
+const MAX_FORECAST_LENGTH: usize = 4000;
 /// The end of the year 9999, in milliseconds since the epoch. An override with a later timestamp is
 /// ignored, because no newer override could ever replace it.
 const LATEST_STAMP: u64 = 253_402_300_799_999;
@@ -305,6 +307,11 @@ pub(crate) fn reload_answers(mut answers: BTreeMap<String, Answer>) -> Vec<(Stri
         if let Err(error) = &mut answer.outcome {
             *error = shorten(error);
         }
+        let mut length = answer.forecast.outlooks.len();
+        answer.forecast.findings.retain(|finding| {
+            length += write(finding).len();
+            length <= MAX_FORECAST_LENGTH
+        });
     }
     write_slots(RELOAD_ANSWER, MAX_NODES, answers).collect()
 }
@@ -634,6 +641,7 @@ mod tests {
             outcome: Err(format!("é\n{}", "\"".repeat(900))),
             secret_ids: Vec::new(),
             admin_listeners: None,
+            forecast: crate::cluster::reload_messages::Forecast::default(),
         };
         let values = BTreeMap::from([
             reload_request(Some(request)),

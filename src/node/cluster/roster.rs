@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use crate::cluster::reload_messages::ExpectedNode;
 use crate::setup::Node;
 use chinthe_config::{Failure, did_you_mean};
 use chinthe_core::{Named, NamedNode, Roster};
@@ -32,6 +33,33 @@ fn unnamed_peer(address: IpAddr) -> Peer {
         name: address.to_string(),
         address: None,
     }
+}
+
+/// The other nodes that a change of the cluster has to reach, by name.
+pub(crate) fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> {
+    let heard = roster.expected().map(|record| {
+        let node = ExpectedNode {
+            host: record.address.to_string(),
+            is_absent: record.absence.is_some(),
+            has_stopped: record.has_stopped(),
+            entries: roster
+                .entries_of(record)
+                .map(|named| named.node.clone())
+                .collect(),
+        };
+        (record.name.clone(), node)
+    });
+    let missing = roster.missing().map(|named| {
+        let Peer { name, address } = peer(named);
+        let node = ExpectedNode {
+            host: address.unwrap_or_else(|| name.clone()),
+            is_absent: true,
+            has_stopped: false,
+            entries: vec![named.node.clone()],
+        };
+        (name, node)
+    });
+    heard.chain(missing).collect()
 }
 
 /// The address of each node's admin server, by the node's name. A dead node stays listed, so that

@@ -194,39 +194,24 @@ impl ClusterState {
     /// The members with their answers to a reload of the cluster.
     pub(crate) fn reload_view(&self, core: &Core, node: &Node) -> View {
         let roster = core.roster();
-        let records = roster.expected().filter(|record| !record.has_stopped());
-        let members = records.map(|record| {
-            let values = self
-                .directory
-                .members
-                .get(&record.name)
-                .map(|entry| &entry.values);
-            let view = Member {
-                is_dead: record.is_dead(),
-                entries: roster
-                    .entries_of(record)
-                    .map(|named| named.node.clone())
-                    .collect(),
-                has_same_config: values
-                    .is_none_or(|values| gossip_keys::has_digest(values, &node.digest)),
-                answer: values.and_then(|values| {
-                    gossip_keys::parse_reload_answer(values, &node.identity.name)
-                }),
-            };
-            (record.name.clone(), view)
-        });
-        let missing = roster.missing().map(|named| {
-            let view = Member {
-                is_dead: true,
-                entries: vec![named.node.clone()],
-                has_same_config: true,
-                answer: None,
-            };
-            (roster::peer(named).name, view)
-        });
+        let members = roster::expected_nodes(roster)
+            .into_iter()
+            .map(|(name, expected)| {
+                let entry = self.directory.members.get(&name);
+                let answer = entry.and_then(|entry| {
+                    gossip_keys::parse_reload_answer(&entry.values, &node.identity.name)
+                });
+                (
+                    name,
+                    Member {
+                        node: expected,
+                        answer,
+                    },
+                )
+            });
         View {
             digest: node.digest.clone(),
-            members: members.chain(missing).collect(),
+            members: members.collect(),
             names: roster.names().map(str::to_owned).collect(),
         }
     }

@@ -28,17 +28,18 @@ use self::health::Health;
 use self::network::Network;
 use self::upgrade::Inheritance;
 use crate::background::inbox::{DriverInbox, Notification};
-use crate::background::reload::{Checked, Method};
+use crate::background::reload::{Checked, Method, RunningNode};
 use crate::cluster::adoption::Adoption;
 use crate::cluster::roster;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::report::{Reporter, snapshot};
 use crate::services::{Services, paths};
-use crate::setup::listeners::Opened;
+use crate::setup::listeners::{Listener, Opened};
 use crate::setup::settings::core_settings;
-use crate::setup::validation::Valid;
+use crate::setup::validation::{Running, Valid};
 use crate::setup::voters::RunningVoters;
 use crate::setup::{Node, is_held_here};
+use crate::trial::Baseline;
 use crate::upgrade::{AdminListeners, Attempt, OldDaemons, Replaced, Requester, StartReason};
 use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
@@ -505,12 +506,17 @@ impl Driver {
                     is_signal: true, ..
                 } if self.postpone_reload() => {}
                 Notification::BeginReload { answer, .. } => {
-                    let current = || {
-                        let in_use = self.services.listeners.in_use();
-                        (self.node.clone(), in_use, self.voters())
+                    let current = || RunningNode {
+                        node: self.node.clone(),
+                        in_use: self.services.listeners.in_use(),
+                        baseline: self.baseline(),
                     };
                     // The send fails only if the background thread has ended.
                     let _ = answer.send(self.check_can_change().map(|()| current()));
+                }
+                Notification::Baseline(answer) => {
+                    // The send fails only if the admin client has disconnected.
+                    let _ = answer.send(self.baseline());
                 }
                 Notification::StartNewDaemon(reason) => upgrade::start_attempt(self, reason),
                 Notification::Reload(checked, requester) => self.reload(checked, requester),
@@ -865,6 +871,19 @@ impl Driver {
             .as_mut()
             .map(|attempt| attempt.reload_again = true)
             .is_some()
+    }
+
+    fn baseline(&self) -> Baseline {
+        let listeners = &self.services.listeners;
+        let ports = listeners.in_use().iter().map(Listener::port).collect();
+        let running = Running::new(&self.node, ports, self.voters());
+        Baseline::new(
+            &self.core,
+            &self.node,
+            running,
+            listeners.missing_ports(),
+            clock::now(),
+        )
     }
 
     /// Applies a configuration that was read again.

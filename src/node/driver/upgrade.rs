@@ -12,7 +12,8 @@ use super::Driver;
 use super::network::SavedNetwork;
 use crate::guard_supervisor::SavedGuard;
 use crate::report::SavedReport;
-use crate::setup::listeners::{Opened, Ports};
+use crate::setup::listeners::Opened;
+use crate::setup::ports::Ports;
 use crate::setup::validation::Running;
 use crate::upgrade::{
     Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Replaced, Requester,
@@ -252,7 +253,9 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason
             .into()),
         };
         // The send fails only if the admin client has disconnected.
-        let _ = answer.map(|answer| answer.send(outcome));
+        if let Some(answer) = answer {
+            let _ = answer.send(outcome);
+        }
     }
     Replaced {
         link: new.link,

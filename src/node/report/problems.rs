@@ -70,6 +70,7 @@ pub(crate) fn find(
         .services
         .iter()
         .for_each(|service| search.in_service(service));
+    search.in_vip_addresses();
     search.found.sort_by_key(Problem::kind);
     search.found
 }
@@ -588,6 +589,21 @@ impl Search<'_> {
         }
     }
 
+    fn in_vip_addresses(&mut self) {
+        let config = &self.snapshot.node.config;
+        for vip in &config.vips {
+            if let Some(&address) = vip.addresses_without_listener(&config.services).first()
+                // The configuration of a witness has no services.
+                && !config.services.is_empty()
+            {
+                self.found.push(Problem::ListenAddressUnknown {
+                    vip: vip.name.clone(),
+                    address,
+                });
+            }
+        }
+    }
+
     /// Reports a service that a VIP is meant for, and that listens at no address of a VIP or a node.
     /// The proxy can bind any address, so a typing error would go unnoticed.
     fn in_listen(&mut self, service: &config::Service) {
@@ -613,9 +629,14 @@ impl Search<'_> {
             && !service.listen.iter().any(exists)
             && config.vips.iter().any(is_meant)
         {
-            self.found.push(Problem::ListenAddressUnknown {
+            self.found.push(Problem::ListenerMissing {
                 service: service.name.clone(),
-                address,
+                failure: config::Failure::new(
+                    format!(
+                        "it listens at {address}, which is neither a VIP nor an address of the node"
+                    ),
+                    "check `listen` for a typing error",
+                ),
             });
         }
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::setup::listeners::{self, Failures, Listener, Opened, Ports};
+use crate::setup::listeners::{self, Failures, Listener, Opened};
+use crate::setup::ports::Ports;
 use chinthe_config::Config;
 use chinthe_core::Time;
 use chinthe_privileged::launcher::Launcher;
@@ -45,6 +46,14 @@ impl ProxyListeners {
     /// The listeners that a reload doesn't have to open.
     pub(crate) fn in_use(&self) -> BTreeSet<Listener> {
         &self.configured | &self.open
+    }
+
+    /// The configured ports that could not be opened.
+    pub(crate) fn missing_ports(&self) -> Ports {
+        self.configured
+            .difference(&self.open)
+            .map(Listener::port)
+            .collect()
     }
 
     pub(super) fn has_retired(&self) -> bool {

@@ -1,13 +1,14 @@
 //! The proxy's listeners: which ones a configuration has, and how they are opened. Opening one can
 //! wait for the launcher, which binds privileged ports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
 
 use socket2::Socket;
 
+use super::ports::{Ports, try_port};
 use chinthe_config::{self as config, Config, Failure, Transport};
 use chinthe_core::ServiceId;
 use chinthe_privileged::launcher::Launcher;
@@ -21,8 +22,6 @@ pub(crate) struct Listener {
     pub(crate) address: SocketAddr,
 }
 
-pub(crate) type Ports = BTreeSet<(Transport, u16)>;
-
 /// The sockets of each listener, usually one for each worker.
 pub(crate) type Opened = BTreeMap<Listener, Vec<Socket>>;
 
@@ -30,24 +29,14 @@ pub(crate) type Opened = BTreeMap<Listener, Vec<Socket>>;
 pub(crate) type Failures = BTreeMap<Listener, Failure>;
 
 impl Listener {
-    pub(crate) fn port(&self) -> (Transport, u16) {
-        (self.transport, self.address.port())
+    pub(crate) fn port(&self) -> (Transport, SocketAddr) {
+        (self.transport, self.address)
     }
 
-    /// Fails if another process listens on this port. Opening it would not show that, because
-    /// daemons of the same user can share a port with `SO_REUSEPORT`. The node's `own` ports count
-    /// as free, so that a service can move between `*:80` and one address with that port.
+    /// Fails if another process listens on this port. The node's `own` ports count as free.
     pub(crate) fn check_is_free(self, own: &Ports) -> Result<(), Failure> {
-        match (!own.contains(&self.port()))
-            .then(|| proxy::check_port_is_free(self.transport, self.address))
-        {
-            // Ignore a missing permission for a port below 1024, because the launcher binds the
-            // real socket and may have it.
-            Some(Err(error)) if error.kind() != io::ErrorKind::PermissionDenied => {
-                Err(self.error(&error))
-            }
-            Some(_) | None => Ok(()),
-        }
+        let state = try_port(self.transport, self.address, own);
+        state.map(drop).map_err(|error| self.error(&error))
     }
 
     /// Opens a socket for each proxy worker. If `accepts` is false, a TCP socket is only bound, and

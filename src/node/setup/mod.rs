@@ -6,6 +6,7 @@ pub(crate) mod example;
 pub(crate) mod instance;
 pub(crate) mod kernel;
 pub(crate) mod listeners;
+pub(crate) mod ports;
 pub(crate) mod settings;
 pub(crate) mod validation;
 pub(crate) mod voters;

@@ -1,10 +1,13 @@
-//! The checks of the configuration and of the files that it names. Start, reload, upgrade and the
-//! restart after a crash share them.
+//! The checks of the configuration and of the files that it names. They are the first part of the
+//! trial, and all of it for a start, an upgrade and the restart after a crash.
 //!
 //! They change nothing. What can only be found out by doing it follows later, for example whether a
 //! listener can be opened.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -12,12 +15,14 @@ use socket2::{Domain, Socket, Type};
 
 use super::Node;
 use super::errors::RunError;
-use super::listeners::{self, Listener, Ports};
+use super::listeners::{self, Listener};
+use super::ports::{PortUse, Ports, admin_ports, node_port_error, overlap, try_admin_port};
 use super::voters::RunningVoters;
 use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
 use chinthe_privileged::forwarding::{Missing, missing_for};
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
+use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, Certificate, Token};
 
 /// A configuration, with the files that it names, that has passed all checks on this host.
@@ -58,8 +63,8 @@ pub(crate) struct Running {
     /// moment.
     interfaces: BTreeSet<String>,
     /// The ports of the services. A new daemon takes them from the sockets that it inherits.
-    #[serde(skip)]
     pub(crate) ports: Ports,
+    pub(crate) admin_ports: Vec<SocketAddr>,
     lacks_forwarding: bool,
     voters: Option<RunningVoters>,
 }
@@ -67,8 +72,10 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn new(node: &Node, ports: Ports, voters: Option<RunningVoters>) -> Self {
         let config = &node.config;
+        let admin_ports = admin_ports(config, node.identity.address);
         let node = &node.identity.name;
         Self {
+            admin_ports: admin_ports.map(|(_, address)| address).collect(),
             interfaces: config.vip_interfaces(node),
             ports,
             lacks_forwarding: missing_for(config, node).is_some(),
@@ -79,7 +86,17 @@ impl Running {
     /// Whether a socket for `listener` would take datagrams from the running proxy as soon as it is
     /// bound.
     pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
-        listener.transport == Transport::Udp && self.ports.contains(&listener.port())
+        let competes = |(transport, address): &(Transport, SocketAddr)| {
+            *transport == Transport::Udp && overlap(*address, listener.address)
+        };
+        listener.transport == Transport::Udp && self.ports.iter().any(competes)
+    }
+
+    /// Checks that the node may continue with the voters of `config`.
+    pub(crate) fn check_voters(&self, config: &Config) -> Result<(), Failure> {
+        self.voters
+            .as_ref()
+            .map_or(Ok(()), |voters| voters.check_change(config))
     }
 }
 
@@ -99,39 +116,10 @@ pub(crate) fn validate(
 ) -> Result<Valid, RunError> {
     let (mut config, lints) = files.load().map_err(RunError::Config)?;
     let digest = config::digest(&config);
-    if let Before::Running(running) = before
-        && let Some(voters) = &running.voters
-    {
-        voters.check_change(&config)?;
-    }
     let identity = find_node(&config)?;
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
-    let token = config
-        .admin
-        .token_file
-        .as_deref()
-        .map(|path| admin::read_token(path, open(path)));
-    let token = token.transpose()?.as_deref().map(Token::new);
-    let certificate = Certificate::read(&config.admin, open)?;
-    let interfaces = if config.cluster.witness.contains(&identity.name) {
-        reduce_to_witness(&mut config);
-        Vec::new()
-    } else {
-        vip_interfaces(&config, &identity.name, before)?
-    };
-    chinthe_health::read_client_certificates(&mut config, open)?;
-    check_forwarding(&config, &identity.name, before)?;
-    let check_ports = |own: &Ports| {
-        listeners::configured(&config).try_for_each(|listener| listener.check_is_free(own))
-    };
-    match before {
-        Before::Stopped => check_ports(&Ports::new())?,
-        // After a crash, a port that another program has taken doesn't prevent the start. The node
-        // runs without that listener, and reports it.
-        Before::Crashed => {}
-        Before::Running(running) => check_ports(&running.ports)?,
-    }
+    let (token, certificate, interfaces) = check_host(&mut config, &identity, before, open)?;
     let node = Node {
         config: config.into(),
         identity,
@@ -147,6 +135,97 @@ pub(crate) fn validate(
         certificate,
         interfaces,
     })
+}
+
+/// What the node needs from its host: the admin server's token and certificate, and the interface of
+/// each VIP.
+type FromHost = (Option<Token>, Option<Certificate>, Vec<String>);
+
+/// Checks a parsed configuration against this host, and completes it for this node. `open` opens
+/// the files that it names.
+pub(crate) fn check_host(
+    config: &mut Config,
+    identity: &Identity,
+    before: Before<'_>,
+    open: impl Fn(&Path) -> io::Result<File> + Copy,
+) -> Result<FromHost, Failure> {
+    if let Before::Running(running) = before {
+        running.check_voters(config)?;
+    }
+    let token = config
+        .admin
+        .token_file
+        .as_deref()
+        .map(|path| admin::read_token(path, open(path)));
+    let token = token.transpose()?.as_deref().map(Token::new);
+    let certificate = Certificate::read(&config.admin, open)?;
+    let interfaces = if config.cluster.witness.contains(&identity.name) {
+        reduce_to_witness(config);
+        Vec::new()
+    } else {
+        vip_interfaces(config, &identity.name, before)?
+    };
+    chinthe_health::read_client_certificates(config, open)?;
+    check_forwarding(config, &identity.name, before)?;
+    match before {
+        Before::Stopped => check_ports(config, identity, &Running::default())?,
+        // After a crash, a port that another program has taken doesn't prevent the start. The node
+        // runs without that listener, and reports it.
+        Before::Crashed => {}
+        Before::Running(running) => check_ports(config, identity, running)?,
+    }
+    Ok((token, certificate, interfaces))
+}
+
+fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Result<(), Failure> {
+    for listener in listeners::configured(config) {
+        listener.check_is_free(&running.ports)?;
+    }
+    for (purpose, address) in admin_ports(config, identity.address) {
+        try_admin_port(address, &running.admin_ports).map_err(|error| match purpose {
+            PortUse::NodePort => node_port_error(address, &error),
+            _ => admin::tcp_failure(address, &error),
+        })?;
+    }
+    Ok(())
+}
+
+/// Checks the options that only a process with the privileges of a start can try. Returns the
+/// daemon's user.
+pub(crate) fn check_start_options(config: &Config) -> Result<User, Failure> {
+    if let Some(name) = &config.proxy.congestion_control {
+        chinthe_proxy::check_congestion_control(name)
+            .map_err(|error| congestion_control_error(name, &error))?;
+    }
+    User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))
+}
+
+fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
+    let hint = if error.kind() == io::ErrorKind::PermissionDenied {
+        "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN"
+            .to_owned()
+    } else {
+        let available =
+            std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
+        let available = available.unwrap_or_default();
+        format!(
+            "available are: {}; `modprobe tcp_{name}` may add it",
+            available.trim()
+        )
+    };
+    Failure::new(
+        format!("can't use the congestion control `{name}`: {error}"),
+        hint,
+    )
+}
+
+fn user_error(config: &Config, error: &io::Error) -> Failure {
+    let name = config.user.as_deref().unwrap_or("nobody");
+    let message = format!("`user`: can't find the user `{name}`: {error}");
+    Failure::new(
+        message,
+        format!("`useradd --system --no-create-home {name}` creates it"),
+    )
 }
 
 /// Removes the services and checks from the configuration of a witness, which only votes on the

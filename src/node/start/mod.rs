@@ -30,15 +30,15 @@ use crate::services::{Services, connection_log};
 use crate::setup::Node;
 use crate::setup::errors::{RunError, thread_error};
 use crate::setup::kernel::log_missing_features;
+use crate::setup::validation::check_start_options;
 use crate::upgrade::{self, Inherited, Link, Message, OldDaemons};
 use chinthe_config::identity::{Host as _, ThisHost};
-use chinthe_config::{self as config, Config, Failure};
+use chinthe_config::{self as config, Failure};
 use chinthe_core::round::Round;
 use chinthe_health::HealthChecks;
 use chinthe_peers::gossip::Gossip;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::files::FilesDigest;
-use chinthe_privileged::launcher::privileges::User;
 use chinthe_privileged::launcher::{self, Launcher};
 use chinthe_proxy::{Plan, Proxy, count_workers};
 use chinthe_report::admin;
@@ -103,7 +103,7 @@ fn run_daemon(
     let (valid, has_crashed) = prepare::read(options, &launcher, &inherited)?;
     let config = &valid.node.config;
     let files = valid.files;
-    let user = User::find(config.user.as_deref()).map_err(|error| user_error(config, &error))?;
+    let user = check_start_options(config)?;
     let log = user.run(|| log::start(options.log));
     let (log, events) = log.map_err(|error| privileges_error(&error))??;
     valid.log_warnings();
@@ -220,15 +220,6 @@ fn run_daemon(
     }
     drop(log);
     Ok(outcome?)
-}
-
-fn user_error(config: &Config, error: &io::Error) -> Failure {
-    let name = config.user.as_deref().unwrap_or("nobody");
-    let message = format!("`user`: can't find the user `{name}`: {error}");
-    Failure::new(
-        message,
-        format!("`useradd --system --no-create-home {name}` creates it"),
-    )
 }
 
 /// Closes the listeners, and waits up to `DRAIN_TIMEOUT` for the open connections to finish.

@@ -12,7 +12,8 @@ use crate::guard_supervisor::GuardSupervisor;
 use crate::setup::Node;
 use crate::setup::errors::{RunError, launcher_error};
 use crate::setup::instance::Instance;
-use crate::setup::listeners::{self, Failures, Opened, Ports};
+use crate::setup::listeners::{self, Failures, Opened};
+use crate::setup::ports::Ports;
 use crate::setup::settings::core_settings;
 use crate::setup::validation::{Before, Valid, validate};
 use crate::upgrade::{AdminListeners, Inherited, Purpose};
@@ -25,7 +26,6 @@ use chinthe_privileged::guard::GuardError;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::Files;
 use chinthe_privileged::launcher::privileges::{User, can_change_network};
-use chinthe_proxy as proxy;
 use chinthe_report::admin;
 use chinthe_report::telemetry::Tracing;
 use chinthe_wire::random;
@@ -133,10 +133,6 @@ pub(super) fn prepare(
     let tracing = user.run(|| Tracing::from_environment(&config.cluster.name, &identity.name));
     let tracing = tracing.map_err(|error| privileges_error(&error))??;
 
-    if let Some(name) = &config.proxy.congestion_control {
-        proxy::check_congestion_control(name)
-            .map_err(|error| congestion_control_error(name, &error))?;
-    }
     let own = peers::Identity {
         name: identity.name.clone(),
         address: SocketAddr::new(identity.address, peers::PORT),
@@ -205,25 +201,6 @@ pub(super) fn prepare(
         gossip: own,
         tracing,
     })
-}
-
-fn congestion_control_error(name: &str, error: &io::Error) -> Failure {
-    let hint = if error.kind() == io::ErrorKind::PermissionDenied {
-        "net.ipv4.tcp_allowed_congestion_control lists those that do not need CAP_NET_ADMIN"
-            .to_owned()
-    } else {
-        let available =
-            std::fs::read_to_string("/proc/sys/net/ipv4/tcp_available_congestion_control");
-        let available = available.unwrap_or_default();
-        format!(
-            "available are: {}; `modprobe tcp_{name}` may add it",
-            available.trim()
-        )
-    };
-    Failure::new(
-        format!("can't use the congestion control `{name}`: {error}"),
-        hint,
-    )
 }
 
 /// The error for a daemon that could not give up its privileges.

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use super::{Inherited, Purpose, Sockets};
 use crate::setup::Node;
 use crate::setup::errors::thread_error;
+use crate::setup::ports::node_port_error;
 use chinthe_config::{Admin, Failure};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{self, BindError, Certificate, NodeListener};
@@ -84,7 +85,7 @@ impl AdminListeners {
                 // A busy `node_port` doesn't prevent a restart or an upgrade of a node that already
                 // had it configured. The admin server retries until the port is free.
                 Err(_) if has_crashed || old_port == Some(address.port()) => {}
-                Err(error) => return Err(listener_error(*address, &error)),
+                Err(error) => return Err(node_port_error(*address, &error)),
             }
         }
         let node_port = watch::Sender::new(node_port);
@@ -158,16 +159,5 @@ pub(crate) fn check_node_port_is_free(
     }
     TcpListener::bind(address)
         .map(drop)
-        .map_err(|error| listener_error(address, &error))
-}
-
-fn listener_error(address: SocketAddr, error: &io::Error) -> Failure {
-    let hint = format!(
-        "`ss -ltnp 'sport = :{}'` shows the program that uses it",
-        address.port()
-    );
-    Failure::new(
-        format!("`admin.node_port`: cannot listen on {address}: {error}"),
-        hint,
-    )
+        .map_err(|error| node_port_error(address, &error))
 }

@@ -54,9 +54,9 @@ impl Sockets {
             .map(|(purpose, socket)| (purpose, socket.as_fd()))
     }
 
-    pub(super) fn service_ports(&self) -> BTreeSet<(Transport, u16)> {
+    pub(super) fn service_ports(&self) -> BTreeSet<(Transport, SocketAddr)> {
         let port = |purpose: &Purpose| match purpose {
-            Purpose::Service(transport, address) => Some((*transport, address.port())),
+            Purpose::Service(transport, address) => Some((*transport, *address)),
             _ => None,
         };
         self.iter()

@@ -170,6 +170,13 @@ pub fn fetch_status(target: &ServerAddress) -> Result<(String, Status), ClientEr
     Ok((json, status))
 }
 
+/// Gets the state with which the trial of a file compares it. Blocks for up to 5 s.
+pub fn fetch_baseline<T: DeserializeOwned>(target: &ServerAddress) -> Result<T, ClientError> {
+    let json = get(target, "/api/v1/baseline")?;
+    let baseline = parse(target, &json)?;
+    Ok(baseline)
+}
+
 /// Gets the open connections of one service, or of all, as JSON and parsed. Blocks for up to 5 s.
 pub fn fetch_connections(
     target: &ServerAddress,
@@ -243,18 +250,21 @@ pub fn reload(
     token: Option<&str>,
     scope: &ReloadScope,
 ) -> Result<Reloaded, ClientError> {
-    let query = match scope {
-        ReloadScope::Node => String::new(),
-        ReloadScope::Cluster { without } if without.is_empty() => "?cluster".into(),
-        ReloadScope::Cluster { without } => {
-            format!("?cluster&without={}", encode(&without.join(",")))
-        }
+    let (mut query, force) = match scope {
+        ReloadScope::Node { force } => (String::new(), force),
+        ReloadScope::Cluster { without, force } => (
+            format!("cluster&without={}", encode(&without.join(","))),
+            force,
+        ),
     };
+    if *force {
+        query.push_str("&force");
+    }
     request_change(
         RELOAD_TIMEOUT,
         target,
         token,
-        &format!("/api/v1/reload{query}"),
+        &format!("/api/v1/reload?{query}"),
     )
 }
 

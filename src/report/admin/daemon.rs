@@ -49,6 +49,10 @@ pub trait Daemon {
     ) -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on the nodes of `scope`.
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult>;
+    /// The state with which `doctor` and `apply` compare a file. Its format can change with each version.
+    fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
+        oneshot::channel().1
+    }
     /// Replaces the daemon by the installed binary. With `if_new`, it only reloads if that binary
     /// is already running.
     fn upgrade(&self, operator: String, if_new: bool) -> oneshot::Receiver<ReloadResult>;
@@ -129,11 +133,16 @@ pub enum OverrideRefused {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReloadScope {
     /// The node that is asked.
-    Node,
+    Node {
+        /// Reload although the trial predicts an outage.
+        force: bool,
+    },
     /// All nodes, or none if one refuses.
     Cluster {
         /// The names of the nodes that are left out: they are neither asked nor waited for.
         without: Vec<String>,
+        /// Reload although the trial predicts an outage.
+        force: bool,
     },
 }
 
@@ -147,10 +156,13 @@ pub struct Reloaded {
     /// The other nodes that have reloaded, each with the digest of its configuration.
     #[serde(default)]
     pub others: BTreeMap<String, String>,
+    /// The other nodes that a reload of the cluster has left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
     /// The other nodes whose files have another `admin.listen` or `admin.socket`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_admin_listeners: Vec<String>,
-    /// The warnings about the new file, each with its line and a hint.
+    /// The warnings about the new file, each with a hint.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<chinthe_config::Failure>,
 }

@@ -146,6 +146,13 @@ pub(super) async fn reload(
     }
 }
 
+pub(super) async fn baseline(daemon: &dyn Daemon) -> Reply {
+    match result_within(OVERRIDE_TIMEOUT, daemon.baseline()).await {
+        Some(baseline) => json(&baseline),
+        None => unavailable("the node did not answer in time"),
+    }
+}
+
 /// Replies with the proxy's open connections: all, or those of one service with `?service=myweb`.
 pub(super) async fn connections(query: &str, daemon: &dyn Daemon) -> Reply {
     let service = parameter(query, "service");

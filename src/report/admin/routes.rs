@@ -14,6 +14,7 @@ use chinthe_config::Access;
 
 const ADOPT: &str = "/api/v1/adopt";
 const CONNECTIONS: &str = "/api/v1/connections";
+const BASELINE: &str = "/api/v1/baseline";
 const FORGET: &str = "/api/v1/forget";
 const EVENTS: &str = "/api/v1/events";
 /// Lists the operator overrides in force, and sets one by `POST`.
@@ -22,7 +23,7 @@ const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
 
 /// All paths that the server answers. The request counts have a label for each.
-pub(super) const PATHS: [&str; 17] = [
+pub(super) const PATHS: [&str; 18] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -34,6 +35,7 @@ pub(super) const PATHS: [&str; 17] = [
     "/api/v1/status",
     "/api/v1/prometheus/targets",
     ADOPT,
+    BASELINE,
     CONNECTIONS,
     EVENTS,
     FORGET,
@@ -123,6 +125,18 @@ async fn answer_path(
             operator_api::connections(request.uri().query().unwrap_or_default(), &*context.daemon)
                 .await
         }
+        (&Method::GET | &Method::HEAD, BASELINE) => match client.transport {
+            // Each request makes work for the control loop.
+            Transport::Tcp(peer) | Transport::Tls(peer)
+                if !peer.ip().to_canonical().is_loopback() =>
+            {
+                problem(
+                    StatusCode::FORBIDDEN,
+                    "only commands on the node itself can read this",
+                )
+            }
+            _ => operator_api::baseline(&*context.daemon).await,
+        },
         (&Method::GET | &Method::HEAD, _) => {
             // If the control loop doesn't reply in time, the last snapshot is shown, with its age.
             let _ = tokio::time::timeout(REFRESH_TIMEOUT, context.daemon.refresh()).await;
@@ -154,10 +168,11 @@ async fn change(
             let without =
                 parameter(request.uri().query().unwrap_or_default(), "without").unwrap_or_default();
             let without = without.split_terminator(',').map(str::to_owned).collect();
+            let force = has("force");
             let scope = if has("cluster") {
-                ReloadScope::Cluster { without }
+                ReloadScope::Cluster { without, force }
             } else {
-                ReloadScope::Node
+                ReloadScope::Node { force }
             };
             operator_api::reload(&request, || daemon.reload(operator, scope)).await
         }

@@ -34,7 +34,7 @@ use chinthe_proxy::ServiceCounters;
 pub use self::backend::{Backend, Endpoint};
 pub use self::connections::{Connection, ProxyConnections};
 pub use self::problem_text::{
-    ProblemText, copy_command, describe_shortage, describe_silent_network, diff_command, list,
+    APPLY_COMMAND, ProblemText, describe_shortage, describe_silent_network, diff_command, list,
 };
 pub use self::problems::*;
 pub use self::verdict::{Outage, Serving};

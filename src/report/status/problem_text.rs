@@ -386,12 +386,10 @@ impl Problem {
                 format!("`{node}` can't serve `{service}`: {message}"),
                 hint.as_deref().unwrap_or_default(),
             ),
-            Self::ListenAddressUnknown { service, address } => of_node(
-                service,
-                format!(
-                    "`{service}` listens at {address}, which is neither a VIP nor an address of `{node}`"
-                ),
-                "check `listen` for a typing error",
+            Self::ListenAddressUnknown { vip, address } => of_node(
+                vip,
+                format!("no service listens at {address} of `{vip}`"),
+                "add it to `listen` of a service: `0.0.0.0` covers only IPv4, and `[::]` only IPv6. If a local program serves it, set `local_ports`",
             ),
             Self::ForwardingMissing {
                 failure: Failure { message, hint },
@@ -624,14 +622,13 @@ impl Problem {
                 of_node(
                     node,
                     message,
-                    "`chinthe check FILE` lists all errors; correct them, then `chinthe reload`",
+                    "a restart would use that file; `chinthe doctor` on the node lists its errors. Correct them, then `chinthe reload`",
                 )
             }
             Self::ConfigurationDiffers { member, address } => {
                 let diff = diff_command(&address.to_string());
-                let copy = copy_command(&address.to_string());
                 let hint = &format!(
-                    "on `{node}`, `{diff}` shows the differences; if `{node}` has the right file, run there: `{copy}`, and then `chinthe reload --cluster`"
+                    "on `{node}`, `{diff}` shows the differences; run `{APPLY_COMMAND}` on the node that has the right file"
                 );
                 of_node(
                     member,
@@ -984,11 +981,8 @@ fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
     }
 }
 
-/// The command that copies this host's configuration file to `host`. Unlike `scp`, it needs no login
-/// as root.
-pub fn copy_command(host: &str) -> String {
-    format!("ssh {host} sudo tee /etc/chinthe/chinthe.toml </etc/chinthe/chinthe.toml")
-}
+/// The command that gives this host's configuration file to all nodes.
+pub const APPLY_COMMAND: &str = "chinthe apply /etc/chinthe/chinthe.toml";
 
 /// The command that compares this host's configuration file with that of `host`.
 pub fn diff_command(host: &str) -> String {

@@ -379,9 +379,7 @@ problems! {
     InterfaceUnusable(vip: String, interface: String, fault: InterfaceFault) "interface_unusable" Degraded Node after 3 s:
         "A node can't hold a VIP because of the VIP's interface.";
     ListenerMissing(service: String, failure: Failure) "listener_missing" Degraded Node after 0 s:
-        "A node could not open a port of a service again after a crash. It holds no VIP until the port is free.";
-    ListenAddressUnknown(service: String, address: SocketAddr) "listen_address_unknown" Degraded Node after 3 s:
-        "A service listens only at addresses that neither a VIP nor the node has.";
+        "A service listens only at addresses that neither a VIP nor the node has, or a node could not open its port again after a crash.";
     ForwardingMissing(failure: Failure) "forwarding_missing" Degraded Node after 3 s:
         "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
     ForwardingBlocked(service: String, chain: String) "forwarding_blocked" Degraded Node after 3 s:
@@ -444,6 +442,8 @@ problems! {
         "An option has a value for a name that no node has, and a node has no value of its own.";
     BackendUnavailable(backend: BackendName, failure: CheckFailure) "backend_unavailable" Note Node after 0 s:
         "A backend has another role than a check with `tests_role` asks for, and another one serves.";
+    ListenAddressUnknown(vip: String, address: IpAddr) "listen_address_unknown" Note Cluster after 0 s:
+        "No service listens at an address of a VIP that tracks a service, or has one at another address.";
     SubnetUnknown(vip: String, interface: String) "subnet_unknown" Note Node after 3 s:
         "A node has no route to the subnet of a VIP.";
     PathCheckBlocked(service: String, address: SocketAddr, are_clients_seen: bool) "path_check_blocked" Note Node after 3 s:

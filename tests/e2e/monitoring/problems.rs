@@ -99,16 +99,17 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
     assert!(ready.wait()?.success());
     await_none(&scene.lab, &["ha1", "ha2"])?;
 
-    crate::support::reload::change(
+    crate::support::reload::force(
         ha1,
         &DEFAULT_CONFIG.replace("0.0.0.0:80", "192.168.56.96:81"),
     )?;
-    await_problem(
+    crate::support::problems::await_listed(
         &scene.lab,
         "ha1",
         "listen_address_unknown",
-        &["192.168.56.96"],
-    )
+        &["192.168.56.69"],
+    )?;
+    await_problem(&scene.lab, "ha1", "listener_missing", &["192.168.56.96"])
 }
 
 fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -> Outcome {

@@ -14,7 +14,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, 
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
-    test_fn!(a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not).long(),
+    test_fn!(a_node_that_never_appeared_or_has_stopped_prevents_it).long(),
     test_fn!(a_dead_node_does_not_prevent_its_removal).long(),
     test_fn!(a_dead_node_does_not_prevent_the_change_of_its_address).long(),
 ];
@@ -73,7 +73,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     fs::write(ha3.config(), file(2) + "mistake = 1\n")?;
     assert_refused("unknown key `mistake`")?;
     fs::write(ha3.config(), DEFAULT_CONFIG)?;
-    assert_refused("ssh ha3 sudo tee /etc/chinthe/chinthe.toml <")?;
+    assert_refused("`chinthe apply /etc/chinthe/chinthe.toml`")?;
     fs::write(ha3.config(), file(2) + "[admin]\nnode_port = 7782\n")?;
     assert_refused("its configuration file differs")?;
     assert_weight(nodes, 1)?;
@@ -128,10 +128,11 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     reload(ha1).args(["--without", "ha3"]).succeed()?;
     assert_weight(&nodes[..2], 5)?;
     ha3.power_on()?;
-    await_problem(&scene.lab, "ha1", "configuration_differs", &["`ha3`"])
+    await_problem(&scene.lab, "ha1", "configuration_differs", &["`ha3`"])?;
+    assert_refused("its configuration file differs")
 }
 
-fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sandbox) -> Outcome {
+fn a_node_that_never_appeared_or_has_stopped_prevents_it(sandbox: Sandbox) -> Outcome {
     let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
@@ -144,7 +145,13 @@ fn a_node_that_never_appeared_prevents_it_but_a_stopped_one_does_not(sandbox: Sa
     ha2.terminate()?;
     ha2.wait_exit(WAIT_TIMEOUT)?;
     ha1.command().arg("upgrade").succeed()?;
-    reload(ha1).succeed()?;
+    let errors = reload(ha1).exit_with(&[1])?;
+    assert!(
+        errors.starts_with("error: node `ha2`: it is stopped"),
+        "{errors}"
+    );
+    let printed = reload(ha1).args(["--without", "ha2"]).succeed()?;
+    assert!(printed.contains("note: `ha2` is left out"), "{printed}");
     Ok(())
 }
 

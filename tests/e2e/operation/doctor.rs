@@ -98,7 +98,7 @@ fn a_host_without_mistakes_has_no_errors_before_and_after_the_start(sandbox: San
         "port 0.0.0.0:80, service `myweb`: free",
         "node `ha2`, 192.168.56.22: chinthe doesn't run there",
         "`vi_1`: 192.168.56.69 is free",
-        "service `myweb`: all 2 backends accept connections",
+        "service `myweb`: all 2 backends pass their health check",
         "no other VRRP router",
     ] {
         assert!(text.contains(words), "{words:?} is missing in:\n{text}");

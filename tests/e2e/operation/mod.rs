@@ -13,6 +13,7 @@ mod reload_vips;
 mod restart;
 mod start_errors;
 mod systemd;
+mod trial;
 mod upgrade;
 
 use crate::support::harness::Test;
@@ -23,6 +24,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     reload::TESTS,
     reload_vips::TESTS,
     cluster_reload::TESTS,
+    trial::TESTS,
     upgrade::TESTS,
     restart::TESTS,
     start_errors::TESTS,

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
-use crate::support::reload::{change, file};
+use crate::support::reload::{file, force};
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
@@ -250,7 +250,8 @@ fn a_reload_limits_each_host_of_a_name_to_a_family(sandbox: Sandbox) -> Outcome 
         ),
         ("ipv6", &["[2001:db8::11]:80"], Some(missing)),
     ] {
-        change(ha1, &format!("{original}family = '{family}'\n"))?;
+        // No machine has the IPv6 address.
+        force(ha1, &format!("{original}family = '{family}'\n"))?;
         let is_expected = |web: Value| {
             let endpoints = web["endpoints"].as_array().into_iter().flatten();
             let addresses: Vec<_> = endpoints

@@ -420,6 +420,11 @@ fn a_reload_changes_the_protocol_of_a_port(sandbox: Sandbox) -> Outcome {
     assert_eq!(exchange(&clients, "x")?, [2]);
     let udp = fs::read_to_string(node.config())?;
     fs::write(node.config(), udp.replace("\"udp\"", "\"tcp\""))?;
+    // Without a backend that accepts TCP, the reload would be refused.
+    let _backend = node
+        .machine()
+        .namespace()
+        .within(|| std::net::TcpListener::bind("127.0.0.1:5302"))?;
     node.reload()?;
     wait_for_metric(&lab, "chinthe_service_connections_active", 0)?;
     node.machine()

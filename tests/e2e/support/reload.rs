@@ -36,6 +36,13 @@ pub(crate) fn change(node: &Node, config: &str) -> Result<String, Box<dyn Error>
     }
 }
 
+/// Replaces the file of `node` by one that causes an outage, and reloads it with `--force`.
+pub(crate) fn force(node: &Node, config: &str) -> Result<String, Box<dyn Error>> {
+    fs::write(node.config(), config)?;
+    host::prepare(node)?;
+    Ok(node.command().args(["reload", "--force"]).succeed()?)
+}
+
 /// The text of the configuration file of `node`.
 pub(crate) fn file(node: &Node) -> Result<String, Box<dyn Error>> {
     Ok(fs::read_to_string(node.config())?)

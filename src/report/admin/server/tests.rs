@@ -102,7 +102,7 @@ impl Daemon for TestDaemon {
     }
 
     fn upgrade(&self, operator: String, _if_new: bool) -> oneshot::Receiver<ReloadResult> {
-        self.reload(operator, crate::admin::ReloadScope::Node)
+        self.reload(operator, crate::admin::ReloadScope::Node { force: false })
     }
 
     fn reload(
@@ -110,7 +110,10 @@ impl Daemon for TestDaemon {
         operator: String,
         scope: crate::admin::ReloadScope,
     ) -> oneshot::Receiver<ReloadResult> {
-        reload::reload(&operator, scope != crate::admin::ReloadScope::Node)
+        reload::reload(
+            &operator,
+            scope != crate::admin::ReloadScope::Node { force: false },
+        )
     }
 
     fn adopt(

@@ -50,7 +50,7 @@ def read_status(module):
         "members": sum(member["state"] == "alive" for member in status["members"]),
         "name": status.get("node", ""),
         # The nodes that a reload of the cluster waits for.
-        "expected": [member["name"] for member in status["members"] if member["state"] != "left"]
+        "expected": [member["name"] for member in status["members"]]
         + [node["name"] for node in status.get("missing_nodes", [])],
         "problem_kinds": [problem["kind"] for problem in status["problems"]],
         # Several nodes can report the same problem.

@@ -26,6 +26,7 @@ fn reloaded() -> Reloaded {
         changed: vec!["myweb/web1: weight".into()],
         others: [("ha2".into(), "5f2c00ab12345678".into())].into(),
         warnings: Vec::new(),
+        left_out: Vec::new(),
         other_admin_listeners: vec!["ha2".into()],
     }
 }
@@ -46,14 +47,15 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
             &target,
             None,
             &ReloadScope::Cluster {
-                without: Vec::new()
+                without: Vec::new(),
+                force: false
             }
         )
         .expect("it is reloaded"),
         reloaded()
     );
     assert!(
-        crate::admin::reload(&target, None, &ReloadScope::Node)
+        crate::admin::reload(&target, None, &ReloadScope::Node { force: false })
             .expect("it is reloaded")
             .others
             .is_empty()
@@ -64,7 +66,11 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
 fn the_client_gets_the_whole_report_about_an_invalid_file() {
     let server = overrides::with_token("reload-refused");
     let target = ServerAddress::Tcp("127.0.0.1".into(), server.port);
-    match crate::admin::reload(&target, Some(overrides::TOKEN), &ReloadScope::Node) {
+    match crate::admin::reload(
+        &target,
+        Some(overrides::TOKEN),
+        &ReloadScope::Node { force: false },
+    ) {
         Err(ClientError::Declined(report)) => assert_eq!(report.to_string(), REPORT.trim_end()),
         other => panic!("{other:?}"),
     }

@@ -1,0 +1,27 @@
+//! The decision whether a reload would cause an outage. Each node that is to reload has tried the
+//! new file, and has an [`Outlook`] for each service and each VIP.
+
+/// What a new file would mean for one service or VIP on one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
+#[repr(u8)]
+pub enum Outlook {
+    /// Clients would fail, even if other nodes could serve them.
+    Breaks = b'B',
+    /// The node serves now and would no longer, so another node would have to take over.
+    Loses = b'L',
+    /// The node would not serve. It doesn't serve now either, or the file asks for that.
+    Idle = b'I',
+    /// The node could serve.
+    Serves = b'S',
+}
+
+impl Outlook {
+    /// Whether a service or VIP with these outlooks, one from each node, would no longer be served.
+    ///
+    /// A node that doesn't take part in the reload has no outlook. It is no replacement for the
+    /// others, because it may be reloading the same file at this moment.
+    pub fn is_outage(outlooks: &[Self]) -> bool {
+        let lacks_successor = outlooks.contains(&Self::Loses) && !outlooks.contains(&Self::Serves);
+        lacks_successor || outlooks.contains(&Self::Breaks)
+    }
+}

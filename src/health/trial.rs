@@ -1,0 +1,146 @@
+//! One run of checks that are not in force, for the trial of a configuration file.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::agent::{self, Agent};
+use super::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
+use super::steps::Passed;
+use super::{names, tracked};
+use chinthe_config::{Check, HealthCheckKind, Service};
+use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
+
+/// The longest time for all checks of a trial, with their repetitions.
+pub const TIME_LIMIT: Duration = Duration::from_secs(12);
+/// The pause before a failed check is repeated.
+const PAUSE: Duration = Duration::from_millis(200);
+/// How long a check may outlast its timeout. A command that ignores `SIGTERM` is killed then.
+const GRACE: Duration = Duration::from_millis(500);
+
+/// The result of each check that was run. `None` if it has none: [`TIME_LIMIT`] has passed, this
+/// host lacks file descriptors or memory, or the checked file is empty.
+#[derive(Debug, Default)]
+pub struct Results {
+    /// A backend with a DNS name passes if one of its addresses does.
+    pub backends: BTreeMap<BackendId, Option<Result<(), CheckFailure>>>,
+    /// The results of `[[check]]`.
+    pub checks: BTreeMap<CheckId, Option<Result<(), CommandFailure>>>,
+}
+
+/// Runs `checks` and the health checks of `services` side by side, with the privileges of the
+/// calling thread. Each failed one is repeated once. Blocks for up to [`TIME_LIMIT`].
+pub fn run(services: &[Service], checks: Vec<Check>) -> io::Result<Results> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let results = runtime.block_on(async {
+        let deadline = Instant::now() + TIME_LIMIT;
+        let mut of_backends = JoinSet::new();
+        for (number, backend) in backends::targets(services).into_iter().enumerate() {
+            let backend = Arc::new(backend);
+            of_backends.spawn(async move {
+                sleep(GROUP_DISTANCE * (number / GROUP_SIZE) as u32).await;
+                let result = repeat_if_failed(deadline, || check_backend(&backend)).await;
+                (
+                    backend.id,
+                    result.filter(|result| *result != Err(CheckFailure::Resources)),
+                )
+            });
+        }
+        let mut of_checks = JoinSet::new();
+        for check in checks {
+            of_checks.spawn(async move {
+                let run = || async { tracked::run_once(&check, &mut Agent::default()).await };
+                let result = repeat_if_failed(deadline, run).await;
+                (
+                    check.id,
+                    result.filter(|result| *result != Err(CommandFailure::Resources)),
+                )
+            });
+        }
+        Results {
+            backends: of_backends.join_all().await.into_iter().collect(),
+            checks: of_checks.join_all().await.into_iter().collect(),
+        }
+    });
+    // A lookup of a name can't be cancelled.
+    runtime.shutdown_background();
+    Ok(results)
+}
+
+/// The first failure counts if the repetition has no result before `deadline`.
+async fn repeat_if_failed<E, F>(deadline: Instant, run: impl Fn() -> F) -> Option<Result<(), E>>
+where
+    F: Future<Output = Option<Result<(), E>>>,
+{
+    let first = timeout_at(deadline, run()).await.ok()??;
+    if first.is_ok() {
+        return Some(first);
+    }
+    sleep(PAUSE).await;
+    let second = timeout_at(deadline, run()).await;
+    second.ok().flatten().or(Some(first))
+}
+
+async fn check_backend(backend: &Arc<CheckedBackend>) -> Option<Result<(), CheckFailure>> {
+    let lookup = names::look_up_once(&backend.endpoint, backend.family);
+    let addresses = timeout(backend.check.timeout + GRACE, lookup).await;
+    let mut checks = JoinSet::new();
+    for address in addresses.unwrap_or_default() {
+        let backend = Arc::clone(backend);
+        checks.spawn(async move {
+            tokio::try_join!(
+                check_address(&backend, address),
+                ask_agent(&backend, address)
+            )
+            .map(drop)
+        });
+    }
+    let mut result = Err(CheckFailure::Resolve);
+    while result.is_err()
+        && let Some(next) = checks.join_next().await
+    {
+        result = next.ok()?;
+    }
+    Some(result)
+}
+
+async fn check_address(backend: &CheckedBackend, address: SocketAddr) -> Result<(), CheckFailure> {
+    let check = &backend.check;
+    let run = backend.run_check(address, check.drain_status);
+    let passed = if let HealthCheckKind::Exec(_) = check.kind {
+        let killed = CheckFailure::Command(CommandFailure::Timeout(LastLines::default()));
+        timeout(check.timeout + GRACE, run)
+            .await
+            .unwrap_or(Err(killed))?
+    } else {
+        run.await?
+    };
+    match (passed, check.drain_status) {
+        (Passed::Drained, Some(status)) => Err(CheckFailure::Status(status)),
+        _ => Ok(()),
+    }
+}
+
+/// An agent that can't be reached changes nothing, as in a running node.
+async fn ask_agent(backend: &CheckedBackend, address: SocketAddr) -> Result<(), CheckFailure> {
+    let mut agent = Agent::default();
+    if let Some(options) = &backend.check.agent
+        && let Ok(Ok(line)) = timeout(
+            backend.check.timeout,
+            agent::read_line(options, address.ip()),
+        )
+        .await
+    {
+        agent.apply(&line);
+    }
+    agent
+        .down
+        .map_or(Ok(()), |reason| Err(CheckFailure::Agent(reason)))
+}

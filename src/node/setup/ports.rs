@@ -1,0 +1,178 @@
+//! The ports that a configuration needs, and whether they are free on this host.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind};
+use std::net::{IpAddr, SocketAddr, TcpListener};
+
+use chinthe_config::{Config, Failure, Transport};
+use chinthe_privileged::probes::tcp_listeners;
+
+/// The addresses to which sockets of this node are bound.
+pub(crate) type Ports = BTreeSet<(Transport, SocketAddr)>;
+
+/// What a node uses a port for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortUse<'a> {
+    /// The messages of the other nodes.
+    Peers,
+    /// `admin.listen`
+    Admin,
+    /// `admin.node_port`
+    NodePort,
+    /// The clients of the service with this name.
+    Service(&'a str),
+}
+
+/// The state of a port that no other program has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PortState {
+    /// No socket has the port.
+    Free,
+    /// The running daemon has the port.
+    Own,
+    /// This process may not bind the port, and sees no socket on it.
+    Privileged,
+}
+
+/// The TCP addresses of the admin server on the node with the address `node`.
+pub(crate) fn admin_ports(
+    config: &Config,
+    node: IpAddr,
+) -> impl Iterator<Item = (PortUse<'static>, SocketAddr)> {
+    let listen = config.admin.listen.map(|address| (PortUse::Admin, address));
+    let node_port = config.admin.node_port.as_ref();
+    let node_port = node_port.map(|own| (PortUse::NodePort, SocketAddr::new(node, own.port)));
+    listen.into_iter().chain(node_port)
+}
+
+/// Finds out whether the admin server could listen at `address`. It listens at `own` now.
+pub(crate) fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
+    // Unlike that of a service, this listener at `[::]` also has the IPv4 port.
+    let is_own = |own: &SocketAddr| {
+        let has_wildcard = own.ip().is_unspecified() || address.ip().is_unspecified();
+        *own == address || own.port() == address.port() && has_wildcard
+    };
+    if own.iter().any(is_own) {
+        return Ok(PortState::Own);
+    }
+    interpret_bind(
+        TcpListener::bind(address).map(drop),
+        Transport::Tcp,
+        address,
+    )
+}
+
+/// Fails if another process has this port. Opening the real listener would not show that, because
+/// daemons of the same user can share a port with `SO_REUSEPORT`.
+pub(crate) fn try_port(
+    transport: Transport,
+    address: SocketAddr,
+    own: &Ports,
+) -> io::Result<PortState> {
+    if own.contains(&(transport, address)) {
+        return Ok(PortState::Own);
+    }
+    let is_own = |bound: SocketAddr| {
+        own.iter()
+            .any(|(used, own)| *used == transport && overlap(*own, bound))
+    };
+    if !is_own(address) {
+        let bound = chinthe_proxy::check_port_is_free(transport, address);
+        return interpret_bind(bound, transport, address);
+    }
+    // A service moves between `*:80` and one address with that port, so a bind would fail anyway.
+    if sockets_at(transport, address).into_iter().all(is_own) {
+        Ok(PortState::Own)
+    } else {
+        Err(ErrorKind::AddrInUse.into())
+    }
+}
+
+/// Without the permission for a port below 1024, the kernel's list of sockets decides.
+fn interpret_bind(
+    bound: io::Result<()>,
+    transport: Transport,
+    address: SocketAddr,
+) -> io::Result<PortState> {
+    match bound {
+        Ok(()) => Ok(PortState::Free),
+        Err(error) if error.kind() != ErrorKind::PermissionDenied => Err(error),
+        Err(_) if sockets_at(transport, address).is_empty() => Ok(PortState::Privileged),
+        Err(_) => Err(ErrorKind::AddrInUse.into()),
+    }
+}
+
+/// Whether two listeners at these addresses would compete for a client.
+pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+    let has_wildcard = a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && a.is_ipv4() == b.is_ipv4() && (has_wildcard || a.ip() == b.ip())
+}
+
+/// The listeners of all programs that overlap with `address`.
+fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
+    let mut sockets: Vec<_> = match transport {
+        Transport::Tcp => tcp_listeners()
+            .into_iter()
+            .flatten()
+            .map(|listener| listener.address)
+            .collect(),
+        Transport::Udp => {
+            let table = if address.is_ipv4() { "udp" } else { "udp6" };
+            let file = File::open(format!("/proc/net/{table}"));
+            let lines = file
+                .into_iter()
+                .flat_map(|file| BufReader::new(file).lines().map_while(Result::ok));
+            lines
+                .filter_map(|line| parse_local_address(&line))
+                .collect()
+        }
+    };
+    sockets.retain(|socket| overlap(*socket, address));
+    sockets
+}
+
+/// Reads a line of `/proc/net/udp`. An address consists of 32-bit words in the host's byte order.
+fn parse_local_address(line: &str) -> Option<SocketAddr> {
+    let (digits, port) = line.split_whitespace().nth(1)?.split_once(':')?;
+    let mut octets = Vec::new();
+    for start in (0..digits.len()).step_by(8) {
+        let word = u32::from_str_radix(digits.get(start..start + 8)?, 16).ok()?;
+        octets.extend(word.to_ne_bytes());
+    }
+    let ip = match <[u8; 4]>::try_from(octets) {
+        Ok(ipv4) => IpAddr::from(ipv4),
+        Err(octets) => IpAddr::from(<[u8; 16]>::try_from(octets).ok()?),
+    };
+    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
+}
+
+pub(crate) fn node_port_error(address: SocketAddr, error: &io::Error) -> Failure {
+    let hint = format!(
+        "`ss -ltnp 'sport = :{}'` shows the program that uses it",
+        address.port()
+    );
+    Failure::new(
+        format!("`admin.node_port`: cannot listen on {address}: {error}"),
+        hint,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use super::*;
+
+    #[test]
+    fn a_service_can_move_to_all_addresses_only_if_no_other_program_has_the_port_at_one() {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = socket.local_addr().unwrap();
+        let own = Ports::from([(Transport::Udp, address)]);
+        let wildcard = SocketAddr::from(([0; 4], address.port()));
+        let tried = || try_port(Transport::Udp, wildcard, &own).map_err(|error| error.kind());
+        assert_eq!(tried(), Ok(PortState::Own));
+        let _other_program = UdpSocket::bind(("127.0.0.53", address.port())).unwrap();
+        assert_eq!(tried(), Err(ErrorKind::AddrInUse));
+    }
+}

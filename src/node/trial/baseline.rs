@@ -1,0 +1,150 @@
+//! The state of a running node with which the trial compares a new file.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::reload_messages::ExpectedNode;
+use crate::cluster::roster;
+use crate::setup::Node;
+use crate::setup::ports::Ports;
+use crate::setup::validation::Running;
+use chinthe_config::{self as config, Transport};
+use chinthe_core::{
+    AdminState, BackendId, CheckId, Contribution, Core, Mac, ServiceId, Time, Verdict, VipId,
+};
+use chinthe_wire::member_id;
+
+/// What a running node has and serves at one moment.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Baseline {
+    /// The node's name.
+    pub node: String,
+    /// The node's address.
+    pub address: IpAddr,
+    /// The digest of the running configuration, as in the status.
+    pub digest: String,
+    /// The other nodes that a change of the cluster has to reach, by name.
+    pub expected: BTreeMap<String, ExpectedNode>,
+    pub(crate) running: Running,
+    /// The configured ports that the node could not open after a crash.
+    pub(super) missing_ports: Ports,
+    pub(super) services: Vec<RunningService>,
+    pub(super) backends: Vec<(BackendId, RunningBackend)>,
+    /// The verdict of each `[[check]]`, and the number in its file.
+    pub(super) checks: Vec<(CheckId, Verdict, Option<i16>)>,
+    pub(super) vips: Vec<RunningVip>,
+    pub(super) member_macs: BTreeSet<Mac>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RunningService {
+    pub(super) id: ServiceId,
+    pub(super) transport: Transport,
+    pub(super) listen: Vec<SocketAddr>,
+    pub(super) is_served: bool,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct RunningBackend {
+    pub(super) is_down: bool,
+    pub(super) is_usable: bool,
+    /// No operator has drained the backend or put it into maintenance.
+    pub(super) is_ready: bool,
+    /// The weight of an operator's override.
+    pub(super) weight: Option<u16>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct RunningVip {
+    pub(super) id: VipId,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) is_held_here: bool,
+    pub(super) is_eligible: bool,
+    /// The node can't hold the VIP for another reason than `track`, such as a drain.
+    pub(super) is_excluded: bool,
+}
+
+impl Baseline {
+    pub(crate) fn new(
+        core: &Core,
+        node: &Node,
+        running: Running,
+        missing_ports: Ports,
+        now: Time,
+    ) -> Self {
+        let config = &node.config;
+        let name = &node.identity.name;
+        let mut backends = Vec::new();
+        for service in core.services() {
+            for backend in service.backends() {
+                let state = RunningBackend {
+                    is_down: backend.verdict() == Verdict::Down,
+                    is_usable: backend.is_usable(),
+                    is_ready: backend.admin() == AdminState::Ready,
+                    weight: Some(backend.weight())
+                        .filter(|weight| *weight != backend.settings().weight),
+                };
+                backends.push((backend.id(), state));
+            }
+        }
+        let services = config.services.iter().map(|service| RunningService {
+            id: service.id,
+            transport: service.transport,
+            listen: service.listen.clone(),
+            is_served: core
+                .service(service.id)
+                .is_some_and(|service| service.is_healthy() == Some(true)),
+        });
+        let checks = config.checks.iter().map(|check| {
+            let result = core.check_result(check.id);
+            (check.id, result.verdict, result.number)
+        });
+        let is_drained = core.overrides().node(name, now) != AdminState::Ready;
+        let vips = config.vips.iter().map(|vip| {
+            let fails = |track: &config::Track| {
+                core.contribution(vip.id, track.what) == Some(Contribution::Ineligible)
+            };
+            let is_held_here = core.holder(vip.id, now) == Some(member_id(name));
+            let is_eligible = core.ineligibility(vip.id).is_none();
+            let has_other_cause = !is_eligible && !vip.track.iter().any(fails);
+            RunningVip {
+                id: vip.id,
+                addresses: vip.ips().collect(),
+                is_held_here,
+                is_eligible,
+                is_excluded: !is_held_here && (is_drained || has_other_cause),
+            }
+        });
+        let advertised = core
+            .members()
+            .iter()
+            .flat_map(|(_, member)| member.advertisement().vips.iter());
+        Self {
+            node: name.clone(),
+            address: node.identity.address,
+            digest: node.digest.clone(),
+            expected: roster::expected_nodes(core.roster()),
+            running,
+            missing_ports,
+            services: services.collect(),
+            backends,
+            checks: checks.collect(),
+            vips: vips.collect(),
+            member_macs: advertised.map(|vip| vip.mac).collect(),
+        }
+    }
+
+    /// Whether the node runs with `config`, apart from the options that may differ between nodes.
+    pub fn runs(&self, config: &config::Config) -> bool {
+        config::hex(&config::digest(config)).starts_with(&self.digest)
+    }
+
+    /// The running VIPs whose clients `vip` gets. The addresses count, because a VIP can be renamed.
+    pub(super) fn predecessors(&self, vip: &config::Vip) -> impl Iterator<Item = &RunningVip> {
+        self.vips
+            .iter()
+            .filter(|old| old.id == vip.id || vip.ips().any(|ip| old.addresses.contains(&ip)))
+    }
+}

@@ -1,0 +1,476 @@
+//! What the results of a trial mean for each service and VIP of one node. This does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use super::addresses::UsedAddresses;
+use super::baseline::{Baseline, RunningBackend, RunningService};
+use crate::cluster::reload_messages::{Finding, Forecast};
+use crate::setup::ports::overlap;
+use chinthe_config::interfaces::Interface;
+use chinthe_config::{Announce, Check, CheckKind, Config, Failure, Service, Track, Vip};
+use chinthe_core::{
+    BackendId, CheckResult, CommandFailure, Contribution, Outlook, ServiceId, Tracked, Verdict,
+    Weight,
+};
+use chinthe_health::trial::{Results, TIME_LIMIT};
+use chinthe_report::status::list;
+
+const BACKEND_HINT: &str = "compare `check` and `address` with what the backends serve";
+const CHECK_HINT: &str =
+    "look at the check; a command runs as the daemon's user, without privileges";
+const TRACK_HINT: &str =
+    "correct what the VIP tracks; with a `weight` other than 0, a failure only lowers the priority";
+const LISTEN_HINT: &str = "if that is not intended, correct `listen` or the VIP's address; `0.0.0.0` covers only IPv4, and `[::]` only IPv6";
+
+/// The backends of one service after the reload.
+#[derive(Default)]
+struct Backends {
+    has_usable: bool,
+    /// The backends that the file makes unusable, each with the reason.
+    failures: Vec<String>,
+    /// A failure is not just the reply of a server that has another role.
+    has_fault: bool,
+}
+
+struct Prediction<'a> {
+    config: &'a Config,
+    baseline: &'a Baseline,
+    results: &'a Results,
+    interfaces: &'a [Interface],
+    backends: BTreeMap<ServiceId, Backends>,
+}
+
+pub(super) fn predict(
+    config: &Config,
+    baseline: &Baseline,
+    results: &Results,
+    used: &UsedAddresses,
+    interfaces: &[Interface],
+) -> Forecast {
+    if config.cluster.is_witness(&baseline.node) {
+        return Forecast::default();
+    }
+    let running = baseline.backends.iter().copied().collect();
+    let backends = config
+        .services
+        .iter()
+        .map(|service| (service.id, sum_up(service, &running, results)));
+    let prediction = Prediction {
+        config,
+        baseline,
+        results,
+        interfaces,
+        backends: backends.collect(),
+    };
+    // A node holds all VIPs of a group or none.
+    let unfit = config.vips.iter().filter(|vip| !prediction.can_hold(vip));
+    let unfit_groups: BTreeSet<_> = unfit.map(Vip::elected_as).collect();
+
+    let mut services = Vec::from_iter(&config.services);
+    services.sort_by_key(|service| service.id);
+    let mut vips = Vec::from_iter(&config.vips);
+    vips.sort_by_key(|vip| vip.id);
+    let of_services = services
+        .iter()
+        .map(|service| prediction.of_service(service, &unfit_groups));
+    let of_vips = vips
+        .iter()
+        .map(|vip| prediction.of_vip(vip, &unfit_groups, used));
+
+    let mut forecast = Forecast::default();
+    for (subject, (outlook, failure)) in of_services.chain(of_vips).enumerate() {
+        forecast.outlooks.push(char::from(outlook as u8));
+        forecast.findings.extend(failure.map(|failure| Finding {
+            subject: Some(subject),
+            failure,
+        }));
+    }
+    // Gossip carries only the first findings.
+    let mut findings = std::mem::take(&mut forecast.findings);
+    findings.sort_by_key(|finding| forecast.outlook(finding.subject?));
+    let warnings = prediction.warnings(used).into_iter();
+    findings.extend(warnings.map(|failure| Finding {
+        subject: None,
+        failure,
+    }));
+    Forecast {
+        findings,
+        ..forecast
+    }
+}
+
+fn sum_up(
+    service: &Service,
+    running: &BTreeMap<BackendId, RunningBackend>,
+    results: &Results,
+) -> Backends {
+    let mut sum = Backends::default();
+    for backend in &service.backends {
+        let name = &backend.name;
+        let old = running.get(&backend.id);
+        if old.is_some_and(|old| !old.is_ready) {
+            continue;
+        }
+        if old.and_then(|old| old.weight).unwrap_or(backend.weight) == 0 {
+            if old.is_some_and(|old| old.is_usable) {
+                sum.failures.push(format!("`{name}`: weight 0"));
+            }
+            continue;
+        }
+        match results.backends.get(&backend.id) {
+            Some(Some(Err(failure))) => {
+                let tests_role = backend.check.tests_role || backend.check.passes_on_one;
+                sum.has_fault |= !(tests_role && failure.is_reply());
+                sum.failures
+                    .push(format!("`{name}` ({}): {failure}", backend.address));
+            }
+            Some(_) => sum.has_usable = true,
+            None => sum.has_usable |= old.is_some_and(|old| !old.is_down),
+        }
+    }
+    sum
+}
+
+impl Prediction<'_> {
+    fn of_service(
+        &self,
+        service: &Service,
+        unfit_groups: &BTreeSet<&str>,
+    ) -> (Outlook, Option<Failure>) {
+        let name = &service.name;
+        let backends = &self.backends[&service.id];
+        let failures = list("", backends.failures.iter().cloned(), "; ");
+        let mut vips = self
+            .config
+            .vips
+            .iter()
+            .filter(|vip| listens_at(service, vip));
+        if backends.has_usable {
+            let gets_clients = vips.clone().next().is_none()
+                || vips.any(|vip| !unfit_groups.contains(vip.elected_as()));
+            let outlook = if gets_clients {
+                Outlook::Serves
+            } else {
+                Outlook::Idle
+            };
+            let message = format!("some backends of `{name}` fail their check: {failures}");
+            return (
+                outlook,
+                backends
+                    .has_fault
+                    .then(|| Failure::new(message, BACKEND_HINT)),
+            );
+        }
+        let is_served = self.is_served(service);
+        if backends.failures.is_empty() {
+            let message = format!("the file removes the last usable backend of `{name}`");
+            return (
+                Outlook::Idle,
+                is_served.then(|| Failure::new(message, "`chinthe status` lists the backends")),
+            );
+        }
+        let stays_here = |vip: &Vip| {
+            let is_tracked = vip
+                .track
+                .iter()
+                .any(|track| track.what == Tracked::Service(service.id));
+            !is_tracked && self.is_held_here(vip)
+        };
+        let outlook = if !is_served {
+            Outlook::Idle
+        } else if vips.any(stays_here) {
+            Outlook::Breaks
+        } else {
+            Outlook::Loses
+        };
+        let message = format!("no backend of `{name}` is usable with the new file: {failures}");
+        (outlook, Some(Failure::new(message, BACKEND_HINT)))
+    }
+
+    fn of_vip(
+        &self,
+        vip: &Vip,
+        unfit_groups: &BTreeSet<&str>,
+        used: &UsedAddresses,
+    ) -> (Outlook, Option<Failure>) {
+        let name = &vip.name;
+        if let Some(failure) =
+            address_conflict(vip, used, true).or_else(|| self.lost_listeners(vip))
+        {
+            return (Outlook::Breaks, Some(failure));
+        }
+        if !unfit_groups.contains(vip.elected_as()) {
+            return (Outlook::Serves, None);
+        }
+        let mut group = self
+            .config
+            .vips
+            .iter()
+            .filter(|other| other.elected_as() == vip.elected_as());
+        let is_held_here = group.any(|vip| self.is_held_here(vip));
+        let unmet = vip
+            .track
+            .iter()
+            .find(|track| self.forbids(track) && !self.is_emptied(track));
+        let (reason, hint) = match (unmet, self.interface_without_link(vip)) {
+            (Some(track), _) => (self.describe(track), TRACK_HINT),
+            (None, Some(interface)) => (
+                format!("`{interface}` is down, or has no carrier"),
+                "`ip link` lists the interfaces",
+            ),
+            (None, None) => return (Outlook::Idle, None),
+        };
+        let failure = Failure::new(
+            format!("the node can't hold `{name}` with the new file: {reason}"),
+            hint,
+        );
+        if is_held_here {
+            return (Outlook::Loses, Some(failure));
+        }
+        let is_eligible = self.baseline.predecessors(vip).all(|old| old.is_eligible);
+        (Outlook::Idle, is_eligible.then_some(failure))
+    }
+
+    fn interface_without_link<'v>(&self, vip: &'v Vip) -> Option<&'v String> {
+        let name = vip.interface.on(&self.baseline.node)?;
+        let interface = self
+            .interfaces
+            .iter()
+            .find(|interface| interface.name == *name)?;
+        (vip.announce == Announce::Arp && !interface.has_carrier).then_some(name)
+    }
+
+    /// Whether this node serves the clients of `service` now, perhaps under another name.
+    fn is_served(&self, service: &Service) -> bool {
+        let has_its_clients = |old: &RunningService| {
+            old.id == service.id
+                || old.transport == service.transport
+                    && old.listen.iter().any(|at| accepts(service, *at))
+        };
+        self.baseline
+            .services
+            .iter()
+            .any(|old| old.is_served && has_its_clients(old))
+    }
+
+    fn is_held_here(&self, vip: &Vip) -> bool {
+        self.baseline.predecessors(vip).any(|old| old.is_held_here)
+    }
+
+    fn can_hold(&self, vip: &Vip) -> bool {
+        let is_excluded = self.baseline.predecessors(vip).any(|old| old.is_excluded);
+        !is_excluded
+            && self.interface_without_link(vip).is_none()
+            && !vip.track.iter().any(|track| self.forbids(track))
+    }
+
+    /// Whether a tracked service or check would make this node ineligible.
+    fn forbids(&self, track: &Track) -> bool {
+        let result = self.result(track.what);
+        let weight = Weight {
+            weight: track.weight,
+            reverse: track.reverse,
+        };
+        result.verdict != Verdict::Unknown && weight.apply(result) == Contribution::Ineligible
+    }
+
+    /// Whether a tracked service fails only because the file removes its backends.
+    fn is_emptied(&self, track: &Track) -> bool {
+        let mut services = self.config.services.iter();
+        let service = services.find(|service| track.what == Tracked::Service(service.id));
+        !track.reverse
+            && service.is_some_and(|service| {
+                self.is_served(service) && self.backends[&service.id].failures.is_empty()
+            })
+    }
+
+    fn result(&self, tracked: Tracked) -> CheckResult {
+        let id = match tracked {
+            Tracked::Service(id) => {
+                return self
+                    .backends
+                    .get(&id)
+                    .map(|backends| backends.has_usable)
+                    .into();
+            }
+            Tracked::Check(id) => id,
+        };
+        match self.results.checks.get(&id) {
+            Some(Some(Err(CommandFailure::Number(number)))) => CheckResult {
+                verdict: Verdict::Down,
+                number: Some(*number),
+            },
+            Some(result) => result.as_ref().map(Result::is_ok).into(),
+            None => {
+                let running = self.baseline.checks.iter().find(|(old, ..)| *old == id);
+                running
+                    .map(|&(_, verdict, number)| CheckResult { verdict, number })
+                    .unwrap_or_default()
+            }
+        }
+    }
+
+    /// Why a tracked service or check makes this node ineligible.
+    fn describe(&self, track: &Track) -> String {
+        let name = &track.name;
+        match track.what {
+            _ if track.reverse => format!("`{name}` is healthy, and is tracked with `reverse`"),
+            Tracked::Service(_) => format!("service `{name}` has no usable backend"),
+            Tracked::Check(id) => match self.results.checks.get(&id) {
+                Some(Some(Err(failure))) => format!("check `{name}` fails: {failure}"),
+                _ => format!("check `{name}` fails"),
+            },
+        }
+    }
+
+    /// The services that this node serves now and that the file keeps, each with its running form.
+    fn kept_services(&self) -> impl Iterator<Item = (&RunningService, &Service)> {
+        let served = self.baseline.services.iter().filter(|old| old.is_served);
+        served.filter_map(|old| {
+            Some((
+                old,
+                self.config.services.iter().find(|new| new.id == old.id)?,
+            ))
+        })
+    }
+
+    /// The failure for a VIP that loses all listeners, because a new address of the VIP or of its
+    /// service doesn't fit the other one.
+    fn lost_listeners(&self, vip: &Vip) -> Option<Failure> {
+        if vip.has_service || !vip.local_ports.is_empty() {
+            return None;
+        }
+        let old_vip = self.baseline.predecessors(vip).next()?;
+        let has_new_address = vip.ips().any(|ip| !old_vip.addresses.contains(&ip));
+        let (_, service) = self.kept_services().find(|(old, new)| {
+            let had_clients = client_addresses(old, &old_vip.addresses).next().is_some();
+            let has_new_listener = new.listen.iter().any(|at| !old.listen.contains(at));
+            let has_other_vip = self.config.vips.iter().any(|other| listens_at(new, other));
+            had_clients && (has_new_address || has_new_listener) && !has_other_vip
+        })?;
+        let message = format!(
+            "`{}` listens at no address of `{}` with the new file",
+            service.name, vip.name
+        );
+        Some(Failure::new(message, LISTEN_HINT))
+    }
+
+    /// The findings that never refuse a reload.
+    fn warnings(&self, used: &UsedAddresses) -> Vec<Failure> {
+        let config = self.config;
+        let mut warnings: Vec<_> = config
+            .checks
+            .iter()
+            .filter_map(|check| self.check_warning(check))
+            .collect();
+        warnings.extend(
+            config
+                .vips
+                .iter()
+                .filter_map(|vip| address_conflict(vip, used, false)),
+        );
+        for service in &config.services {
+            if service
+                .backends
+                .iter()
+                .any(|backend| self.results.backends.get(&backend.id) == Some(&None))
+            {
+                warnings.push(no_result(&format!(
+                    "the health check of `{}`",
+                    service.name
+                )));
+            }
+        }
+        let kept_vips = self
+            .baseline
+            .vips
+            .iter()
+            .filter(|old| config.vips.iter().any(|vip| vip.id == old.id));
+        let old_addresses = kept_vips.flat_map(|old| old.addresses.iter().copied());
+        let new_addresses = BTreeSet::from_iter(config.vip_addresses());
+        let (kept, removed): (Vec<_>, Vec<_>) =
+            old_addresses.partition(|ip| new_addresses.contains(ip));
+        if !removed.is_empty() {
+            let addresses = list("", removed.iter().map(ToString::to_string), ", ");
+            warnings.push(Failure::new(
+                format!("with the new file, no VIP has {addresses}"),
+                "if clients still use an old address, keep it in `addresses`",
+            ));
+        }
+        for (old, new) in self.kept_services() {
+            if old.listen == new.listen && old.transport == new.transport {
+                continue;
+            }
+            let is_open = |at: SocketAddr| {
+                config
+                    .services
+                    .iter()
+                    .any(|service| service.transport == old.transport && accepts(service, at))
+            };
+            if let Some(closed) = client_addresses(old, &kept).find(|at| !is_open(*at)) {
+                let message = format!(
+                    "with the new file, `{}` no longer serves the clients of {closed}/{}",
+                    new.name,
+                    old.transport.as_str()
+                );
+                warnings.push(Failure::new(message, LISTEN_HINT));
+            }
+        }
+        warnings
+    }
+
+    fn check_warning(&self, check: &Check) -> Option<Failure> {
+        let name = &check.name;
+        match self.results.checks.get(&check.id)? {
+            Some(Ok(())) => None,
+            Some(Err(failure)) => Some(Failure::new(
+                format!("check `{name}` fails: {failure}"),
+                CHECK_HINT,
+            )),
+            None if matches!(check.kind, CheckKind::File(_)) => None,
+            None => Some(no_result(&format!("check `{name}`"))),
+        }
+    }
+}
+
+fn no_result(check: &str) -> Failure {
+    let message = format!(
+        "{check} had no result in the trial, which waits {} s at most",
+        TIME_LIMIT.as_secs()
+    );
+    Failure::new(
+        message,
+        "`chinthe status` shows its result after the reload",
+    )
+}
+
+fn address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> Option<Failure> {
+    let mut owners = vip.ips().filter_map(|ip| used.get_key_value(&ip));
+    let (ip, owner) = owners.find(|(_, owner)| owner.has_replied == has_replied)?;
+    let mac = owner.mac.0.map(|byte| format!("{byte:02x}")).join(":");
+    let verb = if has_replied { "is" } else { "was recently" };
+    Some(Failure::new(
+        format!(
+            "{ip} of `{}` {verb} used by a machine outside the cluster, {mac}",
+            vip.name
+        ),
+        "choose an address that is free; to take it over from keepalived, set `vrrp`",
+    ))
+}
+
+fn listens_at(service: &Service, vip: &Vip) -> bool {
+    service.listen.iter().any(|at| vip.is_served_at(at.ip()))
+}
+
+fn accepts(service: &Service, address: SocketAddr) -> bool {
+    service.listen.iter().any(|at| overlap(*at, address))
+}
+
+/// The addresses with ports at which clients reach a running service through these VIP addresses.
+fn client_addresses(service: &RunningService, ips: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
+    service.listen.iter().flat_map(move |at| {
+        let addresses = ips.iter().map(|ip| SocketAddr::new(*ip, at.port()));
+        addresses.filter(|address| overlap(*at, *address))
+    })
+}

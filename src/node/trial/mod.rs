@@ -1,0 +1,167 @@
+//! The trial of a configuration file on a host: can the node run with it, and would clients still be
+//! served?
+//!
+//! | part | where | used by |
+//! |---|---|---|
+//! | the file alone | `chinthe_config::load` | `check`, and all below |
+//! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
+//! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::forecast`] | reload, `apply`, `doctor` |
+//!
+//! A reload runs the trial in the daemon. `doctor` and `apply` run it in their own process, because
+//! their file needn't be the daemon's. They get the [`Baseline`] from the daemon.
+
+mod addresses;
+mod baseline;
+mod forecast;
+mod verdict;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+
+use crate::setup::errors::thread_error;
+use crate::setup::ports::{Ports, admin_ports, try_admin_port, try_port};
+use crate::setup::validation::{self, Before};
+use chinthe_config::{
+    Backend, Config, Failure, HealthCheck, HealthCheckKind, Identity, Transport, interfaces,
+};
+use chinthe_health::trial::Results;
+
+pub use self::addresses::send_and_connect;
+pub use self::baseline::Baseline;
+pub use self::verdict::judge;
+pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
+pub use crate::setup::ports::{PortState, PortUse};
+
+/// Fails if a start, or with a `baseline` a reload, would refuse `config` on this host. Reads its
+/// client certificates into `config`. The secret is left out, because the daemon's environment can
+/// name another file.
+pub fn check_host(
+    config: &mut Config,
+    identity: &Identity,
+    baseline: Option<&Baseline>,
+) -> Result<(), Failure> {
+    let before = baseline.map_or(Before::Stopped, |baseline| {
+        Before::Running(&baseline.running)
+    });
+    validation::check_host(config, identity, before, chinthe_config::files::open)?;
+    if rustix::process::geteuid().is_root() {
+        validation::check_start_options(config)?;
+    }
+    Ok(())
+}
+
+/// Each port that a node needs, with its state or the error of a bind.
+pub fn try_ports<'a>(
+    config: &'a Config,
+    identity: &Identity,
+    baseline: Option<&Baseline>,
+) -> Vec<(PortUse<'a>, SocketAddr, io::Result<PortState>)> {
+    let peers_at = |ip| SocketAddr::new(ip, chinthe_peers::PORT);
+    let own_peers: Ports = baseline
+        .iter()
+        .map(|baseline| (Transport::Udp, peers_at(baseline.address)))
+        .collect();
+    let own_admin = baseline.map_or(&[][..], |baseline| &baseline.running.admin_ports);
+    let own_services = baseline
+        .map(|baseline| &baseline.running.ports - &baseline.missing_ports)
+        .unwrap_or_default();
+    let peers = peers_at(identity.address);
+    let mut ports = vec![(
+        PortUse::Peers,
+        peers,
+        try_port(Transport::Udp, peers, &own_peers),
+    )];
+    for (purpose, address) in admin_ports(config, identity.address) {
+        ports.push((purpose, address, try_admin_port(address, own_admin)));
+    }
+    for service in &config.services {
+        for &address in &service.listeners {
+            let state = try_port(service.transport, address, &own_services);
+            ports.push((PortUse::Service(&service.name), address, state));
+        }
+    }
+    ports
+}
+
+/// The part of the trial that asks other programs and machines.
+#[derive(Debug, Clone, Copy)]
+pub struct Trial<'a> {
+    /// The configuration that is tried.
+    pub config: &'a Config,
+    /// The running configuration, whose checks are not run again. `None` runs all checks.
+    pub running: Option<&'a Config>,
+}
+
+impl Trial<'_> {
+    /// Runs the new and changed checks with the privileges of the calling thread. Blocks for up to 12 s.
+    pub fn run_checks(self) -> Result<Results, Failure> {
+        let running_services = self.running.iter().flat_map(|running| &running.services);
+        let known: BTreeMap<_, _> = running_services
+            .flat_map(|service| &service.backends)
+            .map(|backend| (backend.id, backend))
+            .collect();
+        let mut services = self.config.services.clone();
+        for service in &mut services {
+            service.backends.retain(|new| {
+                !known
+                    .get(&new.id)
+                    .is_some_and(|old| has_same_check(old, new))
+            });
+            for new in &mut service.backends {
+                let has_unchecked_port = known
+                    .get(&new.id)
+                    .is_some_and(|old| has_unchecked_new_port(old, new));
+                if has_unchecked_port && service.transport == Transport::Tcp && !service.keep_port {
+                    new.check = HealthCheck {
+                        timeout: new.check.timeout,
+                        ..HealthCheck::default()
+                    };
+                }
+            }
+        }
+        let mut checks = self.config.checks.clone();
+        if let Some(running) = self.running {
+            checks.retain(|check| !running.checks.contains(check));
+        }
+        chinthe_health::trial::run(&services, checks).map_err(|error| thread_error(&error))
+    }
+
+    /// Runs the checks, probes the new addresses of VIPs, and compares the results with `baseline`.
+    /// Blocks for up to 12 s.
+    pub fn forecast(self, baseline: &Baseline) -> Result<Forecast, Failure> {
+        let (results, used) = addresses::probe_during(self.config, baseline, || self.run_checks());
+        Ok(forecast::predict(
+            self.config,
+            baseline,
+            &results?,
+            &used,
+            &interfaces::list(),
+        ))
+    }
+
+    /// The forecast from the results of [`run_checks`](Self::run_checks) alone.
+    pub fn forecast_from(self, baseline: &Baseline, results: &Results) -> Forecast {
+        forecast::predict(
+            self.config,
+            baseline,
+            results,
+            &addresses::UsedAddresses::new(),
+            &interfaces::list(),
+        )
+    }
+}
+
+fn has_same_check(old: &Backend, new: &Backend) -> bool {
+    old.address == new.address && old.family == new.family && old.check == new.check
+}
+
+/// Whether only the port of a backend changes, and its health check doesn't use that port. Then
+/// only a TCP check of the port can show a typing error.
+fn has_unchecked_new_port(old: &Backend, new: &Backend) -> bool {
+    let ignores_port = new.check.port.is_some() || new.check.kind == HealthCheckKind::None;
+    ignores_port
+        && old.check == new.check
+        && old.family == new.family
+        && old.address.host() == new.address.host()
+}

@@ -1,0 +1,244 @@
+//! The trial of a file before a reload, in `doctor`, and for the problem of a refused file.
+
+use std::error::Error;
+use std::fs;
+use std::net::TcpListener;
+use std::time::{Duration, Instant};
+
+use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+
+use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::{await_problem, problems};
+use crate::support::program::Program;
+use crate::support::reload::{answers, digest, ready, reload, with};
+use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
+
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced),
+    test_fn!(failures_that_leave_the_clients_served_and_removals_are_only_warnings).long(),
+    test_fn!(reload_doctor_and_status_agree_about_a_port_of_another_program).long(),
+    test_fn!(the_trial_of_1000_silent_backends_takes_two_timeouts).heavy(),
+];
+
+const TCP_CHECK: &str = "type = \"tcp\"";
+
+/// Gives all nodes the file, and reloads the cluster from the backup.
+fn reload_all(lab: &Lab, file: &str, status: i32) -> Result<String, Box<dyn Error>> {
+    for node in lab.nodes() {
+        fs::write(node.config(), file)?;
+    }
+    Ok(lab
+        .node("ha2")?
+        .command()
+        .args(["reload", "--cluster"])
+        .exit_with(&[status])?)
+}
+
+fn doctor_with_errors(node: &Node) -> Result<String, Box<dyn Error>> {
+    Ok(node
+        .command()
+        .args(["doctor", "--config"])
+        .arg(node.config())
+        .exit_with(&[1])?)
+}
+
+/// The default file, in which the VIP needs this shell command to succeed.
+fn with_required_check(script: &str) -> String {
+    let file = with(
+        DEFAULT_CONFIG,
+        "track = [",
+        "track = [{ check = 'new', weight = 0 }, ",
+    );
+    format!("{file}[[check]]\nname = 'new'\ncommand = ['sh', '-c', '{script}']\n")
+}
+
+#[track_caller]
+fn assert_has(output: &str, words: &str) {
+    assert!(output.contains(words), "{words:?} is missing in:\n{output}");
+}
+
+fn await_no_refusal(lab: &Lab) -> Outcome {
+    let ha1 = lab.node("ha1")?;
+    Ok(lab.wait_for("the end of the refusal", WAIT_TIMEOUT, || {
+        problems(ha1).is_ok_and(|found| found.iter().all(|(kind, _)| kind != "reload_refused"))
+    })?)
+}
+
+fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    ready(&scene)?;
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let began = Instant::now();
+    let before = digest(ha1)?;
+    let wrong_check = with(DEFAULT_CONFIG, TCP_CHECK, "type = 'http', status = '204'");
+    for node in lab.nodes() {
+        node.machine()
+            .command("ip")
+            .args("link add unused type veth".split(' '))
+            .succeed()?;
+    }
+    for (file, reason) in [
+        (with(DEFAULT_CONFIG, "eth1", "unused"), "`unused` is down"),
+        (
+            with_required_check("echo broken; exit 7"),
+            "exit status 7, output: broken",
+        ),
+        (
+            with(DEFAULT_CONFIG, "192.168.56.69", "192.168.56.11"),
+            "outside the cluster",
+        ),
+        (
+            with(DEFAULT_CONFIG, "0.0.0.0:80", "[::]:80"),
+            "listens at no address of `vi_1`",
+        ),
+        (
+            with(DEFAULT_CONFIG, ":80\"\n", ":81\"\n"),
+            "(192.168.56.11:81): refused",
+        ),
+        (
+            with(&wrong_check, "\"myweb\"\nlisten", "'renamed'\nlisten")
+                .replace("service = \"myweb\"", "service = 'renamed'"),
+            "`renamed`",
+        ),
+        (wrong_check, "HTTP status 200"),
+    ] {
+        assert_has(&reload_all(lab, &file, 1)?, reason);
+    }
+    await_problem(lab, "ha1", "reload_refused", &["HTTP status 200"])?;
+    assert_has(
+        &doctor_with_errors(ha1)?,
+        "fails its health check: HTTP status 200",
+    );
+    assert_eq!(reload(ha1)?.0, Some(1));
+    assert_eq!(digest(ha1)?, before);
+    answers(&scene, began, 10)?;
+
+    let printed = ha1
+        .command()
+        .args(["reload", "--cluster", "--force"])
+        .succeed()?;
+    assert_has(&printed, "warning: on `ha1`, `ha2`: no backend of `myweb`");
+    assert_ne!(digest(ha1)?, before);
+    await_no_refusal(lab)?;
+    fs::write(ha1.config(), with_required_check("false"))?;
+    ha1.command().arg("upgrade").succeed()?;
+    Ok(())
+}
+
+fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
+    sandbox: Sandbox,
+) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    ready(&scene)?;
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    let marker = std::env::temp_dir().join(format!(
+        "chinthe-trial-{}",
+        u64::from_ne_bytes(chinthe_wire::random())
+    ));
+    fs::write(
+        ha1.config(),
+        with_required_check(&format!("! mkdir {}", marker.display())),
+    )?;
+    let (status, printed) = reload(ha1)?;
+    assert!(
+        status == Some(0) && !printed.contains("warning"),
+        "only the first run fails: {printed}"
+    );
+
+    let new_service = "[[service]]\nname = 'db'\nlisten = ['127.0.0.1:81']\nbackend = [{ name = 'db1', address = '192.168.56.11:81' }]\n";
+    let only_on = |address| with_required_check(&format!("grep -qF {address} /proc/net/fib_trie"));
+    assert_has(
+        &reload_all(lab, &format!("{DEFAULT_CONFIG}{new_service}"), 0)?,
+        "no backend of `db`",
+    );
+    fs::remove_dir(marker)?;
+    assert_has(
+        &reload_all(lab, &with(DEFAULT_CONFIG, "11:80", "11:81"), 0)?,
+        "some backends of `myweb` fail",
+    );
+    assert_has(
+        &reload_all(lab, &only_on("192.168.56.21"), 0)?,
+        "warning: on `ha2`: check `new` fails",
+    );
+
+    // A drained node can't replace a holder that fails the check.
+    ha1.command().args(["drain", "--node", "ha2"]).succeed()?;
+    assert_has(
+        &reload_all(lab, &only_on("192.168.56.22"), 1)?,
+        "error: on `ha1`: the node can't hold `vi_1`",
+    );
+    reload_all(lab, DEFAULT_CONFIG, 0)?;
+    ha1.command().args(["ready", "--node", "ha2"]).succeed()?;
+    scene.await_home()?;
+    assert_has(
+        &reload_all(lab, &only_on("192.168.56.22"), 0)?,
+        "warning: on `ha1`: the node can't hold `vi_1`",
+    );
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+
+    let (without_backends, _) = DEFAULT_CONFIG
+        .split_once("[[service.backend]]")
+        .ok_or("no backend")?;
+    assert_has(
+        &reload_all(lab, without_backends, 0)?,
+        "removes the last usable backend",
+    );
+    Ok(())
+}
+
+fn reload_doctor_and_status_agree_about_a_port_of_another_program(sandbox: Sandbox) -> Outcome {
+    let scene = scene::start(sandbox)?;
+    let lab = &scene.lab;
+    let ha1 = scene.node("ha1")?;
+    for (address, file) in [
+        (
+            "0.0.0.0:443",
+            with(DEFAULT_CONFIG, "listen = [", "listen = ['0.0.0.0:443', "),
+        ),
+        (
+            "127.0.0.1:7799",
+            format!("{DEFAULT_CONFIG}[admin]\nlisten = '127.0.0.1:7799'\n"),
+        ),
+    ] {
+        let other_program = ha1
+            .machine()
+            .namespace()
+            .within(|| TcpListener::bind(address))?;
+        assert_has(&reload_all(lab, &file, 1)?, "is in use");
+        await_problem(lab, "ha1", "reload_refused", &["is in use"])?;
+        let printed = doctor_with_errors(ha1)?;
+        assert_has(&printed, &format!("error    port {address}"));
+        assert_has(&printed, "ok       port 0.0.0.0:80,");
+        drop(other_program);
+        await_no_refusal(lab)?;
+    }
+    Ok(())
+}
+
+fn the_trial_of_1000_silent_backends_takes_two_timeouts(sandbox: Sandbox) -> Outcome {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    let backends = (3..=1000).map(|number| {
+        format!("[[service.backend]]\nname = 'web{number}'\naddress = '192.168.56.11:80'\n")
+    });
+    let file = DEFAULT_CONFIG.to_owned() + &backends.collect::<String>();
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text(file.clone()))
+        .start()?;
+    lab.wait_for("the nodes to be ready", WAIT_TIMEOUT, || {
+        lab.nodes().iter().all(is_ready)
+    })?;
+    let _silent = lab
+        .machine("web1")?
+        .namespace()
+        .within(|| TcpListener::bind("0.0.0.0:81"))?;
+    let check = format!("type = 'http', port = 81, timeout = '{TIMEOUT:?}'");
+    let began = Instant::now();
+    let errors = reload_all(&lab, &with(&file, TCP_CHECK, &check), 1)?;
+    let duration = began.elapsed();
+    println!("the trial took {duration:?}");
+    assert_has(&errors, "on `ha1`, `ha2`: no backend of `myweb`");
+    assert!((2 * TIMEOUT..2 * TIMEOUT + Duration::from_secs(3)).contains(&duration));
+    Ok(())
+}
