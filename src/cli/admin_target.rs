@@ -7,7 +7,7 @@ use chinthe_config::{self as config, Admin, Config, Failure};
 use chinthe_report::admin::{ServerAddress, read_token};
 
 /// The socket of a node without a readable configuration.
-const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
+pub(super) const DEFAULT_SOCKET: &str = "/run/chinthe/admin.sock";
 
 /// The node of `--admin` or `--socket`, otherwise the local node.
 pub(super) fn target(arguments: &TargetArguments) -> Result<ServerAddress, Failure> {

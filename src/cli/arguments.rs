@@ -178,6 +178,19 @@ Examples:
   chinthe move vi_1 --home"
     )]
     Move(MoveArguments),
+    /// Try a configuration file, copy it to all nodes, and reload all or none
+    #[command(after_help = "\
+Run it as your own user. It reaches the other nodes with your `ssh`, at their addresses, and needs `sudo` without a password there. \
+The variable CHINTHE_SSH replaces the command `ssh`. Each node keeps its previous file as /etc/chinthe/chinthe.toml.old.
+
+Exit status: 0 applied, or the dry run has passed; 1 refused or interrupted.
+
+Examples:
+  chinthe apply chinthe.toml --dry-run
+  chinthe apply chinthe.toml
+  chinthe apply chinthe.toml --without ha3
+  chinthe apply /etc/chinthe/chinthe.toml.old    # the way back")]
+    Apply(ApplyArguments),
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
 It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, or if a service or a VIP would no longer be served. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
@@ -280,6 +293,27 @@ Examples:
     /// The process for services that the kernel forwards. The launcher starts it.
     #[command(hide = true)]
     Forwarder,
+    /// The part of `apply` that runs on each node. `apply` starts it with `ssh` and `sudo`.
+    #[command(hide = true)]
+    ApplyAgent,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ApplyArguments {
+    /// The new configuration file
+    pub(super) file: PathBuf,
+    /// Try the file on each node, and change nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Leave this node out; a later `apply` brings it up to date
+    #[arg(long, value_name = "NODE", value_delimiter = ',')]
+    pub(super) without: Vec<String>,
+    /// Apply the file even if a service or a VIP would no longer be served
+    #[arg(long)]
+    pub(super) force: bool,
+    /// The configuration file that is replaced on each node
+    #[arg(long, value_name = "FILE", default_value = CONFIG_FILE)]
+    pub(super) config: PathBuf,
 }
 
 #[derive(Debug, Default, Args)]

@@ -3,6 +3,7 @@
 
 mod admin_target;
 mod adopt;
+mod apply;
 mod arguments;
 mod check;
 mod connections;
@@ -91,6 +92,8 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Check { file } => check::run(&file)?,
         Command::Doctor(arguments) => return doctor::run(&arguments),
         Command::Import(arguments) => return Ok(import::run(&arguments)),
+        Command::Apply(arguments) => apply::run(&arguments)?,
+        Command::ApplyAgent => apply::run_agent()?,
         Command::Forget(arguments) => forget::run(&arguments)?,
         Command::Adopt(arguments) => adopt::run(arguments)?,
         Command::Lab(arguments) => return Ok(run_lab(arguments)),
