@@ -18,7 +18,7 @@ use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
 
 /// The longest time for all checks of a trial, with their repetitions.
 pub const TIME_LIMIT: Duration = Duration::from_secs(12);
-/// The pause before a failed check is repeated.
+/// The shortest time between the start of a check and that of its repetition.
 const PAUSE: Duration = Duration::from_millis(200);
 /// How long a check may outlast its timeout. A command that ignores `SIGTERM` is killed then.
 const GRACE: Duration = Duration::from_millis(500);
@@ -79,11 +79,12 @@ async fn repeat_if_failed<E, F>(deadline: Instant, run: impl Fn() -> F) -> Optio
 where
     F: Future<Output = Option<Result<(), E>>>,
 {
+    let pause = sleep(PAUSE);
     let first = timeout_at(deadline, run()).await.ok()??;
     if first.is_ok() {
         return Some(first);
     }
-    sleep(PAUSE).await;
+    pause.await;
     let second = timeout_at(deadline, run()).await;
     second.ok().flatten().or(Some(first))
 }

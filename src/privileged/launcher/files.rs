@@ -54,19 +54,26 @@ enum Content {
 impl Files {
     /// Reads the configuration file `path`, and the files that it names.
     pub fn read(path: &Path) -> Self {
+        Self::read_and_parse(path).0
+    }
+
+    /// Also returns the configuration, unless it has mistakes.
+    fn read_and_parse(path: &Path) -> (Self, Option<Config>) {
         let mut files = Self {
             config: FileCopy::read(path),
             named: Vec::new(),
             interfaces: BTreeMap::new(),
         };
-        if let Ok((config, _)) = files.load() {
-            files.interfaces = config::interfaces::find_defaults(&config);
-            files.named = named_files(config)
-                .iter()
-                .map(|path| FileCopy::read(path))
-                .collect();
-        }
-        files
+        let Ok((mut config, _)) = files.load() else {
+            return (files, None);
+        };
+        files.interfaces = config::interfaces::find_defaults(&config);
+        config::interfaces::set_defaults(&mut config, &files.interfaces);
+        files.named = named_files(&mut config)
+            .iter()
+            .map(|path| FileCopy::read(path))
+            .collect();
+        (files, Some(config))
     }
 
     /// Parses the configuration file.
@@ -147,12 +154,12 @@ impl FileCopy {
     }
 }
 
-fn named_files(mut config: Config) -> Vec<PathBuf> {
+fn named_files(config: &mut Config) -> Vec<PathBuf> {
     let of_checks: BTreeSet<PathBuf> = config
         .client_certificates()
         .flat_map(|client| client.files.clone())
         .collect();
-    let secret = config::secret_path(&config);
+    let secret = config::secret_path(config);
     let tls_files = config
         .admin
         .node_port
@@ -190,19 +197,16 @@ struct Stored {
 impl FileStore {
     /// Reads the files, and stores them as a candidate.
     pub(super) fn read(&mut self, path: &Path) -> &Files {
-        let files = Files::read(path);
+        let (files, config) = Files::read_and_parse(path);
         self.candidates.retain(|stored| stored.files != files);
         if self.candidates.len() >= MAX_CANDIDATES {
             self.candidates.remove(0);
         }
         self.candidates.push(Stored {
             files,
-            config: OnceCell::new(),
+            config: OnceCell::from(config),
         });
-        let stored = &self.candidates[self.candidates.len() - 1];
-        // Parse the configuration now, so that the start of a guard doesn't have to wait for that.
-        stored.config();
-        &stored.files
+        &self.candidates[self.candidates.len() - 1].files
     }
 
     pub(super) fn working(&self) -> Option<&Files> {
