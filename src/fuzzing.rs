@@ -212,6 +212,7 @@ fn run_core(data: &[u8]) {
                 }
             }
             1 => Input::HealthChecked {
+                age: Duration::ZERO,
                 backend,
                 address: Some(address),
                 failure: (!(flag)).then_some(chinthe_core::CheckFailure::Refused),
@@ -258,10 +259,11 @@ fn run_core(data: &[u8]) {
             _ => {
                 now = now + Duration::from_micros(100 << (kind >> 4));
                 Input::Host(chinthe_core::paths::Host {
-                    listeners: flag
-                        .then_some((80, chinthe_core::ListenerState::Full))
-                        .into_iter()
-                        .collect(),
+                    listeners: chinthe_core::Listeners(
+                        flag.then_some((([0; 4], 80).into(), chinthe_core::ListenerState::Full))
+                            .into_iter()
+                            .collect(),
+                    ),
                     ..Default::default()
                 })
             }

@@ -167,11 +167,11 @@ Examples:
     #[command(
         override_usage = "chinthe move [OPTIONS] <VIP> <NODE>\n       chinthe move [OPTIONS] <VIP> --home",
         after_help = "\
-The node holds the VIP whenever it can, for 10 minutes unless `--for` is given. The move is suspended while that node \
-has a fault that another node doesn't have, such as a failed tracked check, a closed port or lost backends. The other VIPs of its group move with it. \
+The node gets the highest configured priority and wins ties, for 10 minutes unless `--for` is given. Faults and the weights in `track` still count, \
+so the command is refused if the node would not be the first in `chinthe explain`. The other VIPs of its group move with it. \
 The command returns when the VIP has moved. Open connections continue on the old holder until they end, for `drain_timeout` at most.
 
-Exit status: 0 done, 1 refused, or the VIP has not moved; then it moves as soon as it can.
+Exit status: 0 done, 1 refused, or the VIP has not moved.
 
 Examples:
   chinthe move vi_1 ha2 --for 2h

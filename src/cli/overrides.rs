@@ -215,9 +215,29 @@ fn set(
     let overrides = admin::set_override(&node, token.as_deref(), &request)?;
     print(&summary(&request.target, &overrides.entries))?;
     if let Some((goal, (_, before))) = goal.zip(before) {
+        if let Goal::Moved { vip, node } = &goal {
+            warn_of_other_file(&before, vip, node);
+        }
         goal.wait(&node, &before, force)?;
     }
     Ok(())
+}
+
+/// Warns if the destination of a `move` has another configuration than the VIP's holder.
+fn warn_of_other_file(status: &Status, vip: &str, destination: &str) {
+    let file = |name: &str| {
+        let member = status.members.iter().find(|member| member.name == name);
+        member.map(|member| &member.config)
+    };
+    let found = status.vips.iter().find(|known| known.name == vip);
+    if let Some(holder) = found.and_then(|vip| vip.holder.as_ref())
+        && file(holder) != file(destination)
+    {
+        print_error(&format!(
+            "warning: the configuration file of `{destination}` differs from that of `{holder}`, so it may not serve all clients\n\
+             hint: the VIP returns by itself only when the files are equal; `chinthe move {vip} {holder}` moves it back\n"
+        ));
+    }
 }
 
 /// All overrides of the target in one line.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::output::{print, print_report};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{self, ServerAddress};
-use chinthe_report::status::{Candidate, ProblemKind, Status, Vip};
+use chinthe_report::status::{Candidate, Status, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest
 /// interval is 40 s.
@@ -136,9 +136,7 @@ impl Goal {
                 delay_of_drain(vip, node, holder(before, &vip.name) == Some(node))
             }
             Self::Ready(node) if !is_witness(node) => delay_of_return(vip, candidate(vip, node)?),
-            Self::Moved { vip: name, node } if is_in_group(vip, name) => {
-                delay_of_move(status, vip, node)
-            }
+            Self::Moved { vip: name, node } if is_in_group(vip, name) => delay_of_move(vip, node),
             Self::Home(name) if is_in_group(vip, name) => delay_of_home(vip),
             Self::Ready(_) | Self::Moved { .. } | Self::Home(_) => None,
         });
@@ -252,28 +250,13 @@ fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     (was_holder && vip.holder.is_none()).then(|| without_holder(vip))
 }
 
-fn delay_of_move(status: &Status, vip: &Vip, node: &str) -> Option<Delay> {
-    // These problems can suspend a move.
-    let kinds = [
-        ProblemKind::CheckFails,
-        ProblemKind::ServiceWithoutBackend,
-        ProblemKind::PathAvoided,
-    ];
-    let problems = || status.problems.iter();
-    let own_problem = problems().find(|problem| {
-        kinds.contains(&problem.kind) && problem.nodes.iter().any(|name| name == node)
-    });
-    let failed_path = problems().find(|problem| problem.unreachable.as_deref() == Some(node));
-    let fault = own_problem.or(failed_path);
-    let (is_blocked, cause) = match (candidate(vip, node), fault) {
-        (None, _) => (
+fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
+    let (is_blocked, cause) = match candidate(vip, node) {
+        None => (
             true,
             "it does not run, or its configuration has no such VIP",
         ),
-        (Some(target), Some(problem)) if target.eligible && !takes_over(target) => {
-            (true, problem.message.as_str())
-        }
-        (Some(target), _) => (!target.eligible, reason(target)),
+        Some(target) => (!target.eligible, reason(target)),
     };
     (vip.holder.as_deref() != Some(node)).then(|| Delay {
         is_blocked,
@@ -282,6 +265,24 @@ fn delay_of_move(status: &Status, vip: &Vip, node: &str) -> Option<Delay> {
 }
 
 fn delay_of_home(vip: &Vip) -> Option<Delay> {
+    // The destination keeps its higher priority until the command has reached it.
+    let is_raised = |node: &&Candidate| {
+        node.eligible
+            && node
+                .explanation
+                .as_ref()
+                .is_some_and(|known| known.is_destination)
+    };
+    if let Some(destination) = vip.candidates.iter().find(is_raised) {
+        return Some(Delay {
+            is_blocked: false,
+            text: format!("`{}` has not received the command", destination.node),
+        });
+    }
+    delay_of_best(vip)
+}
+
+fn delay_of_best(vip: &Vip) -> Option<Delay> {
     let Some(holder) = vip
         .holder
         .as_ref()
@@ -289,10 +290,9 @@ fn delay_of_home(vip: &Vip) -> Option<Delay> {
     else {
         return Some(without_holder(vip));
     };
-    let best = vip
-        .candidates
-        .iter()
-        .find(|best| best.eligible && best.effective_priority > holder.effective_priority)?;
+    let best = vip.candidates.iter().find(|best| {
+        best.eligible && (best.effective_priority > holder.effective_priority || takes_over(best))
+    })?;
     Some(not_returned(vip, best))
 }
 
@@ -302,7 +302,7 @@ fn delay_of_return(vip: &Vip, node: &Candidate) -> Option<Delay> {
     }
     let is_best = vip.candidates.iter().find(|best| best.eligible) == Some(node);
     if is_best || vip.holder.is_none() {
-        delay_of_home(vip)
+        delay_of_best(vip)
     } else {
         None
     }

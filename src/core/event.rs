@@ -71,9 +71,11 @@ pub enum Input {
         address: Option<SocketAddr>,
         /// `None` if the check has succeeded.
         failure: Option<CheckFailure>,
+        /// How long ago the check began.
+        age: Duration,
     },
     /// A health check has had the same result as several times before. Such a result doesn't wake
-    /// the control loop, so `at` tells when the check ended.
+    /// the control loop, so `at` tells when the check began.
     HealthRepeated {
         backend: BackendId,
         address: Option<SocketAddr>,
@@ -85,6 +87,10 @@ pub enum Input {
     CommandChecked {
         check: CheckId,
         failure: Option<CommandFailure>,
+        /// How long ago the run began.
+        age: Duration,
+        /// [`Output::RunCheck`] has caused the run, so it doesn't count for `rise` and `fall`.
+        is_extra: bool,
     },
     /// The number that a `[[check]]` has read from its file. The check succeeds with 0.
     FileChecked { check: CheckId, number: i16 },
@@ -314,6 +320,8 @@ pub enum Output {
     RosterChanged,
     /// Check all addresses of a backend now.
     CheckBackend { backend: BackendId },
+    /// Run a `[[check]]` once now, without a change of its schedule.
+    RunCheck { check: CheckId },
     /// Another machine claims a VIP that this node holds.
     Conflict { vip: VipId, by: Claimant },
     /// A VIP changed its state on this node.

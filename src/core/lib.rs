@@ -37,7 +37,7 @@
 //! | `services` | backends and checks, and which backends get clients |
 //! | `election` | the rules that keep a VIP on one node at most |
 //! | `node` | what all VIPs share, and whether this node may hold any |
-//! | `policy` | which node should hold a VIP |
+//! | `policy` | which node should hold a VIP (`policy/POLICY.md`) |
 //! | `vip` | the state machine of one VIP on this node (`vip/STATES.md`), and its ring |
 //! | `control` | [`Core`], the steps of a round, the supervision of guard and forwarder, `notify`, the state for a new daemon |
 
@@ -74,7 +74,7 @@ pub use self::members::{
     Roster, Views,
 };
 pub use self::model::*;
-pub use self::policy::{Candidacy, Contribution, Damping, Shortage, Spares};
+pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};
 pub use self::services::{
     Backend, CheckResult, Endpoint, EndpointId, EndpointState, Health, Pool, PoolTarget, Pools,
     Service,

@@ -72,9 +72,11 @@ pub struct HealthCheckResult {
     pub address: Option<SocketAddr>,
     /// How long the check took.
     pub outcome: Result<Duration, CheckFailure>,
-    /// When the check has ended, if its result is not urgent: the check was not requested, and has
-    /// only repeated the result before it and the core's verdict.
-    pub repeated_at: Option<std::time::Instant>,
+    /// When the check began.
+    pub began_at: std::time::Instant,
+    /// The result is not urgent: the check was not requested, and has only repeated the result before
+    /// it and the core's verdict.
+    pub is_repeated: bool,
 }
 
 /// The addresses of a backend that are down. `None` stands for a name without an address.
@@ -244,12 +246,12 @@ impl AddressCheck {
             if success || !is_early || self.is_down() {
                 let is_repeated =
                     last.replace(success) == Some(success) && success != self.is_down();
-                let repeated_at = is_repeated.then(|| ended_at.into_std());
                 (self.report)(HealthReport::Backend(HealthCheckResult {
                     backend,
                     address,
                     outcome,
-                    repeated_at,
+                    began_at: started_at.into_std(),
+                    is_repeated,
                 }));
                 reported_at = ended_at;
                 has_failed = !success;

@@ -485,11 +485,10 @@ mod tests {
             &[check("endless", endless), check("disk", command(&["true"]))],
         );
         for _ in 0..3 {
-            let expected = HealthReport::Command {
-                check: check_id("disk"),
-                outcome: Ok(()),
+            let Some(HealthReport::Command { check, outcome, .. }) = reports.recv().await else {
+                panic!("a result is missing");
             };
-            assert_eq!(reports.recv().await, Some(expected));
+            assert_eq!((check, outcome), (check_id("disk"), Ok(())));
         }
         let pid = pid.wait_for_pid().await;
         drop(health);

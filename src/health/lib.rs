@@ -38,7 +38,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Instant;
 
+use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::AbortHandle;
 
@@ -71,6 +73,10 @@ pub enum HealthReport {
         check: CheckId,
         /// Success, or the reason of the failure.
         outcome: Result<(), CommandFailure>,
+        /// When the run began.
+        began_at: Instant,
+        /// [`HealthChecks::run_now`] has caused the run.
+        is_extra: bool,
     },
     /// The file of a `[[check]]` is empty, as it is while a job runs that writes it with `>`.
     EmptyFile {
@@ -112,6 +118,7 @@ enum Order {
         commands: Vec<Check>,
     },
     CheckNow(BackendId),
+    RunNow(CheckId),
     SetDown(BackendId, Down),
     PortClosed(BackendId, SocketAddr),
     Pause {
@@ -155,6 +162,11 @@ impl HealthChecks {
     /// if the backend is paused or unknown.
     pub fn check_now(&self, backend: BackendId) {
         self.order(Order::CheckNow(backend));
+    }
+
+    /// Runs a `[[check]]` once more, as soon as no other run of it is in progress. Its schedule stays.
+    pub fn run_now(&self, check: CheckId) {
+        self.order(Order::RunNow(check));
     }
 
     /// Sets the addresses of a backend that the core counts as down. The pace of their checks
@@ -204,7 +216,7 @@ impl Drop for HealthChecks {
 /// Carries out orders until the channel is closed.
 async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
-    let mut commands: BTreeMap<CheckId, (Check, Task)> = BTreeMap::new();
+    let mut commands: BTreeMap<CheckId, (Check, Arc<Notify>, Task)> = BTreeMap::new();
     let mut notifier = notify::Notifier::default();
     let mut paths = paths::PathChecks::new();
     while let Some(order) = orders.recv().await {
@@ -228,13 +240,15 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
                 let mut before = std::mem::take(&mut commands);
                 for check in checks {
                     let id = check.id;
-                    let unchanged = before.remove(&id).filter(|(running, _)| *running == check);
+                    let unchanged = before.remove(&id).filter(|(running, ..)| *running == check);
                     let command = unchanged.unwrap_or_else(|| {
+                        let request = Arc::new(Notify::new());
                         let task = Task::spawn(tracked::run_repeatedly(
                             check.clone(),
+                            Arc::clone(&request),
                             Arc::clone(&report),
                         ));
-                        (check, task)
+                        (check, request, task)
                     });
                     commands.insert(id, command);
                 }
@@ -242,6 +256,11 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
             Order::CheckNow(backend) => {
                 if let Some(check) = backends.get(&backend) {
                     check.check_now();
+                }
+            }
+            Order::RunNow(check) => {
+                if let Some((_, request, _)) = commands.get(&check) {
+                    request.notify_one();
                 }
             }
             Order::SetDown(backend, addresses) => {

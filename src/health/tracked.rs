@@ -8,10 +8,12 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::agent::{self, Agent};
 use super::probe::Probe;
@@ -19,10 +21,13 @@ use super::{CheckFailure, HealthReport, Reporter};
 use super::{CommandFailure, commands};
 use chinthe_config::{Check, CheckKind, HealthCheck};
 
-pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
+pub(super) async fn run_repeatedly(check: Check, request: Arc<Notify>, report: Reporter) {
     let mut agent = Agent::default();
     let mut has_failed = false;
+    let mut due_at = Instant::now();
     loop {
+        let began_at = Instant::now();
+        let is_extra = began_at < due_at;
         let outcome = run_once(&check, &mut agent).await;
         let Some(outcome) = outcome else {
             report(HealthReport::EmptyFile { check: check.id });
@@ -40,9 +45,19 @@ pub(super) async fn run_repeatedly(check: Check, report: Reporter) {
             report(HealthReport::Command {
                 check: check.id,
                 outcome,
+                began_at: began_at.into_std(),
+                is_extra,
             });
         }
-        sleep(check.interval).await;
+        if !is_extra {
+            due_at = Instant::now() + check.interval;
+        }
+        if matches!(check.kind, CheckKind::File(_)) {
+            // A file is read often enough, and a second look at once would confirm nothing.
+            sleep(check.interval).await;
+        } else {
+            let _ = timeout_at(due_at, request.notified()).await;
+        }
     }
 }
 

@@ -45,7 +45,7 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         guard: Incarnation([guard; 16]),
         guard_runs: true,
         abilities: chinthe_core::Abilities::default(),
-        usable_services: 0,
+        tests: Vec::new(),
         findings: chinthe_core::Findings::default(),
         hang_timeout: Duration::from_millis(250),
         vips: vec![],

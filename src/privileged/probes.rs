@@ -5,7 +5,7 @@ use std::io;
 
 use rustix::net::netlink::NETFILTER;
 
-pub use crate::guard::connections::sockets::{TcpListenerState, tcp_listeners};
+pub use crate::guard::connections::sockets::{TcpListenerState, last_served, tcp_listeners};
 use crate::guard::firewall::ring;
 pub use crate::netlink::forward_rules::published_ports;
 use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};

@@ -19,7 +19,7 @@ use strum::VariantArray;
 use crate::seal::Reject;
 use chinthe_core::timing::LONGEST_HANG_TIMEOUT;
 use chinthe_core::{
-    Advertisement, Cause, Extension, HandOverRefusal, Holder, Mac, MemberId, Message, PathFailure,
+    Advertisement, Cause, Extension, Fitness, HandOverRefusal, Holder, Mac, MemberId, Message,
     Reason, Verdict, VipAdvertisement, VipId, VipState,
 };
 
@@ -41,7 +41,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const TENTH: Duration = Duration::from_millis(100);
 
 /// The number of single bits in [`Entry::flags`].
-const FLAGS: usize = 9;
+const FLAGS: usize = 16;
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
@@ -153,22 +153,24 @@ struct Entry {
     vip: [u8; 8],
     state: VipState,
     effective_priority: u8,
-    /// The first flag is the lowest bit. The seven highest bits are the number of failed checks.
+    /// The first flag is the lowest bit.
     flags: u16,
     term: u32,
     mac: Mac,
     position: u16,
     held_for_tenths: u32,
     reported_holder: Option<([u8; 8], u32)>,
-    reached_backends: u16,
-    backends_reached_microseconds_ago: Option<u32>,
+    faults: u8,
+    failed_checks: u8,
+    base_priority: u8,
+    points: i32,
+    preempt_delay_milliseconds: u32,
     neighbour: Option<IpAddr>,
     path: Verdict,
-    path_failure: Option<PathFailure>,
     /// The number of a [`Cause`].
     ineligibility: Option<u8>,
     /// The number of a [`Reason`], as in `hand_over_refusal`.
-    no_preempt_reason: Option<u8>,
+    not_ready: Option<u8>,
     hand_over_refusal: Option<(MemberId, u8, u16)>,
     draining_connections: Option<u32>,
 }
@@ -177,14 +179,21 @@ impl Entry {
     fn pack(vip: &VipAdvertisement) -> Self {
         let flags: [bool; FLAGS] = [
             vip.claims,
-            vip.reaches_gateway.is_some(),
-            vip.reaches_gateway == Some(true),
             vip.in_ring,
             vip.serves,
             vip.pinned,
             vip.starting,
-            vip.is_worse,
             vip.address_answered,
+            vip.path_may_serve,
+            vip.has_answered,
+            vip.is_marked,
+            vip.is_full,
+            vip.fitness.preempts,
+            vip.fitness.is_destination,
+            vip.fitness.is_partial,
+            vip.fitness.has_hidden_fault,
+            vip.fitness.has_extra_fault,
+            vip.fitness.has_extra_failed_check,
         ];
         Self {
             vip: vip.vip.0.to_be_bytes(),
@@ -193,9 +202,7 @@ impl Entry {
             flags: flags
                 .iter()
                 .rev()
-                .fold(vip.failed_checks.into(), |bits, flag| {
-                    bits << 1 | u16::from(*flag)
-                }),
+                .fold(0, |bits, flag| bits << 1 | u16::from(*flag)),
             term: vip.term,
             mac: vip.mac,
             position: vip.position,
@@ -204,16 +211,17 @@ impl Entry {
             reported_holder: vip
                 .reported_holder
                 .map(|holder| (holder.member.0.to_be_bytes(), holder.term)),
-            reached_backends: vip.reached_backends,
-            backends_reached_microseconds_ago: vip
-                .backends_reached_ago
-                .and_then(|age| age.as_micros().try_into().ok()),
+            faults: vip.fitness.faults,
+            failed_checks: vip.failed_checks,
+            base_priority: vip.fitness.base_priority,
+            points: vip.fitness.points,
+            preempt_delay_milliseconds: u32::try_from(vip.fitness.preempt_delay.as_millis())
+                .unwrap_or(u32::MAX),
             neighbour: vip.neighbour,
             draining_connections: vip.draining_connections,
             path: vip.path,
-            path_failure: vip.path_failure,
             ineligibility: vip.ineligibility.map(|cause| cause as u8),
-            no_preempt_reason: vip.no_preempt_reason.map(|reason| reason as u8),
+            not_ready: vip.fitness.not_ready.map(|reason| reason as u8),
             hand_over_refusal: vip.hand_over_refusal.map(|hand_over_refusal| {
                 (
                     hand_over_refusal.candidate,
@@ -227,14 +235,21 @@ impl Entry {
     fn unpack(&self) -> VipAdvertisement {
         let [
             claims,
-            has_gateway,
-            gateway_answers,
             in_ring,
             serves,
             pinned,
             starting,
-            is_worse,
             address_answered,
+            path_may_serve,
+            has_answered,
+            is_marked,
+            is_full,
+            preempts,
+            is_destination,
+            is_partial,
+            has_hidden_fault,
+            has_extra_fault,
+            has_extra_failed_check,
         ] = std::array::from_fn(|bit| self.flags >> bit & 1 == 1);
         // A newer version may have more causes and reasons.
         let cause = |number: u8| {
@@ -259,17 +274,23 @@ impl Entry {
                 member: MemberId(u64::from_be_bytes(member)),
                 term,
             }),
-            reached_backends: self.reached_backends,
-            backends_reached_ago: self
-                .backends_reached_microseconds_ago
-                .map(|age| Duration::from_micros(age.into())),
+            fitness: Fitness {
+                faults: self.faults,
+                has_hidden_fault,
+                has_extra_fault,
+                has_extra_failed_check,
+                base_priority: self.base_priority,
+                points: self.points,
+                is_destination,
+                is_partial,
+                preempts,
+                preempt_delay: Duration::from_millis(self.preempt_delay_milliseconds.into()),
+                not_ready: self.not_ready.map(reason),
+            },
             neighbour: self.neighbour,
             draining_connections: self.draining_connections,
-            reaches_gateway: has_gateway.then_some(gateway_answers),
             path: self.path,
-            path_failure: self.path_failure,
             ineligibility: self.ineligibility.map(cause),
-            no_preempt_reason: self.no_preempt_reason.map(reason),
             hand_over_refusal: self.hand_over_refusal.map(|(candidate, number, seconds)| {
                 HandOverRefusal {
                     candidate,
@@ -282,9 +303,12 @@ impl Entry {
             serves,
             pinned,
             starting,
-            is_worse,
+            path_may_serve,
+            has_answered,
+            is_marked,
+            is_full,
             address_answered,
-            failed_checks: (self.flags >> FLAGS) as u8,
+            failed_checks: self.failed_checks,
         }
     }
 }
@@ -293,8 +317,9 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, ListenerState, PortId,
-        RequestedAddress, Resignation, TcpConnection, VoteRequest, Voters,
+        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, ListenerState,
+        Listeners, PortId, RequestedAddress, Resignation, TcpConnection, TestId, TestReport,
+        VoteRequest, Voters,
     };
     use proptest::prelude::*;
 
@@ -315,13 +340,18 @@ mod tests {
             guard: Incarnation([9; 16]),
             guard_runs: true,
             abilities: Abilities {
-                default_routes: 2,
                 closed_ports: Some([PortId(7)].into()),
                 awaits_check: false,
                 served_ports: [PortId(8)].into(),
                 is_busy: true,
             },
-            usable_services: 0,
+            tests: vec![TestReport {
+                id: TestId(70_000),
+                verdict: Verdict::Down,
+                number: Some(-3),
+                age: 2_000_000,
+                run_age: Some(700),
+            }],
             voters: voters(),
             can_vote: true,
             extension: Extension::default(),
@@ -334,7 +364,19 @@ mod tests {
                 vip: VipId(42),
                 state: VipState::Active,
                 effective_priority: 103,
-                no_preempt_reason: Some(Reason::PreemptDelay),
+                fitness: Fitness {
+                    faults: 2,
+                    has_hidden_fault: true,
+                    has_extra_fault: false,
+                    has_extra_failed_check: true,
+                    base_priority: 113,
+                    points: -10,
+                    is_destination: true,
+                    is_partial: false,
+                    preempts: false,
+                    preempt_delay: Duration::from_secs(30),
+                    not_ready: Some(Reason::PortUnchecked),
+                },
                 position: 513,
                 term: 4,
                 mac: Mac([2, 0, 0, 0, 0, 1]),
@@ -347,21 +389,20 @@ mod tests {
                 }),
                 address_answered: true,
                 starting: false,
-                is_worse: true,
-                reaches_gateway: Some(false),
-                reached_backends: 300,
-                backends_reached_ago: Some(Duration::from_millis(7)),
+                path_may_serve: true,
+                has_answered: false,
+                is_full: false,
                 neighbour: Some("2001:db8::7".parse().expect("an address")),
                 in_ring: true,
                 draining_connections: Some(70_000),
                 serves: true,
                 failed_checks: 0,
                 path: Verdict::Down,
-                path_failure: Some(PathFailure::Avoided),
+                is_marked: true,
                 ineligibility: Some(Cause::LinkDown),
                 hand_over_refusal: Some(HandOverRefusal {
                     candidate: MemberId(9),
-                    reason: Reason::FailbackDelayed,
+                    reason: Reason::BackOff,
                     seconds: 30,
                 }),
             }],
@@ -404,14 +445,18 @@ mod tests {
                 vips: vec![VipAdvertisement {
                     reported_holder: None,
                     position: 0,
-                    no_preempt_reason: None,
-                    backends_reached_ago: None,
+                    fitness: Fitness {
+                        preempts: true,
+                        has_extra_fault: true,
+                        ..Fitness::default()
+                    },
+                    has_answered: true,
                     neighbour: None,
                     in_ring: false,
                     draining_connections: None,
                     serves: false,
                     path: Verdict::Unknown,
-                    path_failure: None,
+                    is_marked: false,
                     ineligibility: None,
                     hand_over_refusal: None,
                     ..advertisement().vips[0]
@@ -451,13 +496,16 @@ mod tests {
             }),
             Message::Advertisement(Advertisement {
                 extension: Extension {
-                    listeners: [
-                        (80, ListenerState::OnlyAtVip),
-                        (81, ListenerState::Missing),
-                        (82, ListenerState::Blocked),
-                        (443, ListenerState::Full),
-                    ]
-                    .into(),
+                    listeners: Listeners(
+                        [
+                            (80, ListenerState::OnlyAtVip),
+                            (81, ListenerState::Missing),
+                            (82, ListenerState::Blocked),
+                            (443, ListenerState::Full),
+                        ]
+                        .map(|(port, state)| (([192, 0, 2, 2], port).into(), state))
+                        .into(),
+                    ),
                     other_address: Some([192, 0, 2, 1].into()),
                     only_multicast_from: vec![MemberId(9)],
                     drained_backends: 300,
@@ -520,10 +568,13 @@ mod tests {
             effective_priority: 101,
             term: 7,
             held_for: Duration::from_secs(86_400),
-            reached_backends: 2,
-            backends_reached_ago: Some(Duration::from_secs(2)),
+            fitness: Fitness {
+                preempts: true,
+                points: 2,
+                ..Fitness::default()
+            },
             neighbour: Some([192, 0, 2, 1].into()),
-            reaches_gateway: Some(true),
+            has_answered: true,
             ..VipAdvertisement::default()
         };
         let backup = VipAdvertisement {

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use chinthe_core::{
-    CheckId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, Tracked, VipId, VipSettings,
-    Weight,
+    CheckId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, Tracked, VipId,
+    VipSettings, Weight,
 };
 use chinthe_wire::vip_id;
 
@@ -48,7 +48,7 @@ pub struct Vip {
     pub advertisement_interval: Duration,
     /// Whether a node replaces a running holder of lower priority.
     pub preempt: PerNode<bool>,
-    /// How long a node that has become able to serve waits before it does.
+    /// How long a node has to be better than a working holder before it does.
     pub preempt_delay: PerNode<Duration>,
     /// Whether repeated failbacks are delayed.
     pub preempt_damping: bool,
@@ -61,8 +61,8 @@ pub struct Vip {
     /// The name of the VIP whose holder holds the whole `group`; it can be this one. `None` without
     /// a group.
     pub leader: Option<String>,
-    /// Whether a service listens on one of the addresses.
-    pub has_service: bool,
+    /// The services that listen on one of the addresses.
+    pub services: Vec<ServiceId>,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: BTreeSet<u16>,
     /// Whether other nodes connect to `local_ports` as clients do.
@@ -141,6 +141,7 @@ impl Vip {
             name: self.name.clone(),
             addresses: self.ips().collect(),
             base_priority: self.priority.value_on(node),
+            highest_priority: self.priority.nodes.values().copied().max().unwrap_or(0),
             advertisement_interval: self.advertisement_interval,
             preempt_policy: PreemptPolicy {
                 preempt: self.preempt.value_on(node),
@@ -152,9 +153,8 @@ impl Vip {
             track: track.collect(),
             leader: self.leader.as_deref().map(vip_id),
             has_notify: !self.notify.is_empty(),
-            has_service: self.has_service,
+            services: self.services.clone(),
             path_check: self.path_check_settings(),
-            program_checks: self.program_checks.clone(),
             local_ports: self.local_ports.iter().copied().collect(),
             drain_timeout: self.drain_timeout,
             is_all_active: self.active == Active::All,
@@ -208,7 +208,7 @@ impl Vip {
             let is_local =
                 check.local_port().is_some() || matches!(check.kind, CheckKind::Process(_));
             self.track.iter().any(tracks)
-                && (self.has_port_of(check) || is_local && !self.has_service)
+                && (self.has_port_of(check) || is_local && self.services.is_empty())
         });
         of_program.map(|check| check.id).collect()
     }

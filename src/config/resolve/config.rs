@@ -44,8 +44,10 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     }
     let mut vips = vips(file, findings);
     for vip in &mut vips {
-        let mut listeners = services.iter().flat_map(|service| &service.listen);
-        vip.has_service = listeners.any(|at| vip.is_served_at(at.ip()));
+        let at_vip = services
+            .iter()
+            .filter(|service| service.listen.iter().any(|at| vip.is_served_at(at.ip())));
+        vip.services = at_vip.map(|service| service.id).collect();
         vip.program_checks = vip.find_program_checks(&checks);
         vip.follows_primary = vip.has_check_of_primary(&checks, &services);
     }

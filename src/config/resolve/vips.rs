@@ -57,7 +57,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         probe: section.get(key::VIP_PROBE),
         track: tracks(section, known, findings),
         leader: None,
-        has_service: false,
+        services: Vec::new(),
         path_check: section.get(key::VIP_PATH_CHECK),
         program_checks: Vec::new(),
         follows_primary: false,

@@ -208,7 +208,7 @@ impl Advertiser {
                 && vips.iter().all(|vip| vip.state() == VipState::Initialize),
             guard: self.guard,
             guard_runs: node.guard_runs,
-            usable_services: node.services.count_usable(),
+            tests: node.results.reports(now).collect(),
             abilities: node.paths.abilities.clone(),
             vips: vips
                 .iter()
@@ -219,7 +219,7 @@ impl Advertiser {
             voters: node.settings.voters.clone().unwrap_or_default(),
             can_vote: node.can_vote,
             extension: Extension {
-                listeners: node.paths.host.listeners.clone(),
+                listeners: node.paths.host.listeners.advertised(),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
@@ -310,7 +310,6 @@ mod tests {
                 },
                 effective_priority: 50,
                 term: u32::from(is_holder),
-                backends_reached_ago: Some(Duration::ZERO),
                 ..VipAdvertisement::default()
             }],
             ..Advertisement::default()
@@ -360,9 +359,9 @@ mod tests {
                     is_all_active: false,
                     spreads_by_source: false,
                     path_check: None,
-                    program_checks: Vec::new(),
+                    highest_priority: 0,
                     checks_spreading: false,
-                    has_service: true,
+                    services: vec![crate::ServiceId(1)],
                     local_ports: Vec::new(),
                     is_routed: false,
                     track: Vec::new(),

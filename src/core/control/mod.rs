@@ -36,12 +36,12 @@ use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
     AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, LinkState, Mac, MemberId,
-    Message, OverrideTarget, Overrides, PathFailure, Placement, Reason, ServiceId, Settings, Stamp,
-    Time, Tracked, VipAdvertisement, VipId, VipState, hash,
+    Message, OverrideTarget, Overrides, Placement, Reason, ServiceId, Settings, Stamp, Test, Time,
+    Tracked, VipAdvertisement, VipId, VipState, hash,
 };
-use crate::node::{Context, NodeState};
+use crate::node::{Context, NodeState, Streak};
 use crate::paths;
-use crate::policy::{self, Contribution, Spares, group, placement};
+use crate::policy::{self, Contribution, NodeOrder, VipTests, group, placement};
 use crate::services::{Backend, CheckResult, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
@@ -81,7 +81,7 @@ impl Core {
         let (node, vips) = NodeState::new(settings, now);
         let mut agenda = Agenda::default();
         agenda.reset(vips.len(), now);
-        Self {
+        let mut core = Self {
             vip_positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
             vips: vips
                 .into_iter()
@@ -101,7 +101,27 @@ impl Core {
             waiting_clients: WaitingClients::default(),
             effects: Effects::default(),
             node,
+        };
+        core.assign_tests(now);
+        core
+    }
+
+    /// Derives from the configuration which tests each VIP has.
+    fn assign_tests(&mut self, now: Time) {
+        let settings = || self.vips.iter().map(VipInstance::settings);
+        let groups = VipTests::of_groups(settings(), &self.node.settings.services);
+        let faults = groups
+            .values()
+            .flat_map(|tests| tests.faults.values().copied());
+        let tracked = settings()
+            .flat_map(|vip| &vip.track)
+            .map(|(tracked, _)| Test::from(*tracked));
+        self.node.results.set_tests(faults.chain(tracked), now);
+        for vip in &mut self.vips {
+            let tests = &groups[&vip.settings().elected_as()];
+            vip.candidate.set_tests(Arc::clone(tests));
         }
+        self.effects.wakes_all_vips = true;
     }
 
     /// Applies new settings. The node's identity and `cluster.quorum` have to be the same, and a
@@ -129,6 +149,7 @@ impl Core {
             self.node.members.forget_resignations(removed.id());
             self.needs_new_guard = true;
         }
+        self.assign_tests(now);
         self.retire_votes();
         self.orphans.find(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
@@ -249,7 +270,7 @@ impl Core {
             }
             Input::Neighbour { vip, address } => {
                 self.with_vip(vip, now, |vip, _| {
-                    vip.candidate.reach.record_neighbour(address, now);
+                    vip.candidate.neighbours.record_neighbour(address, now);
                 });
             }
             Input::Gateway { vip, answers } => {
@@ -261,8 +282,8 @@ impl Core {
                 node.paths.record(number, outcome);
             }
             Input::Host(host) => {
-                effects.revision += u64::from(node.paths.host != host);
-                if node.paths.record_host(host, now) {
+                if node.paths.host != host {
+                    node.paths.host = host;
                     effects.publish_node_change();
                 }
             }
@@ -275,7 +296,7 @@ impl Core {
             Input::Paused(late) => {
                 for vip in &mut self.vips {
                     vip.ring_view.record_pause(late, &node.context(now));
-                    vip.candidate.reach.record_pause(late, now);
+                    vip.candidate.neighbours.record_pause(late, now);
                 }
             }
             Input::OwnAddress(address) => {
@@ -317,11 +338,15 @@ impl Core {
                 backend,
                 address,
                 failure,
+                age,
             } => {
-                node.services
-                    .record_health_check(backend, address, failure.as_ref(), now, effects);
-                self.effects.advertise_now |=
-                    failure.is_none() && self.is_lost_by_holder(backend, now);
+                node.services.record_health_check(
+                    backend,
+                    address,
+                    failure.as_ref(),
+                    now - age..now,
+                    effects,
+                );
             }
             Input::HealthRepeated {
                 backend,
@@ -329,8 +354,13 @@ impl Core {
                 failure,
                 at,
             } => {
-                node.services
-                    .record_health_check(backend, address, failure.as_ref(), at, effects);
+                node.services.record_health_check(
+                    backend,
+                    address,
+                    failure.as_ref(),
+                    at..now,
+                    effects,
+                );
             }
             Input::Advised {
                 backend,
@@ -342,7 +372,7 @@ impl Core {
                     .record_advice(backend, address, advice, failure.as_ref(), effects);
             }
             Input::ConnectFailed { backend, address } => {
-                node.services.eject(backend, address, effects);
+                node.services.eject(backend, address, now, effects);
             }
             Input::HealthViews {
                 member,
@@ -359,8 +389,17 @@ impl Core {
                 }
             }
             Input::Transfers(transfers) => node.transfers.record(transfers, now),
-            Input::CommandChecked { check, failure } => {
-                node.services.record_check(check, failure, None, effects);
+            Input::CommandChecked {
+                check,
+                failure,
+                age,
+                is_extra,
+            } => {
+                let passes = failure.is_none();
+                if !is_extra {
+                    node.services.record_check(check, failure, None, effects);
+                }
+                node.services.record_run(check, passes, now - age, effects);
             }
             Input::FileChecked { check, number } => {
                 node.services.record_check(
@@ -369,6 +408,7 @@ impl Core {
                     Some(number),
                     effects,
                 );
+                node.services.record_run(check, number == 0, now, effects);
             }
 
             Input::Override { target, entry } => {
@@ -424,7 +464,7 @@ impl Core {
             // no note during a round of health checks, because the node isn't ready then anyway: it
             // has just started, or all its links have returned together.
             if before.ineligibility().is_some() && services.is_round_complete() {
-                self.vips[index].candidate.reach.suspect_loss(now);
+                self.vips[index].candidate.link_returned_at = Some(now);
             }
             // The node stays ready, so that the VIPs on other interfaces don't move. Check the
             // backends at once, to find those that it no longer reaches.
@@ -487,10 +527,12 @@ impl Core {
         self.apply_overrides(now);
         self.node.update(now, &mut self.effects);
         self.update_paths(now);
-        if std::mem::take(&mut self.effects.wakes_all_vips) {
+        let wakes_all = std::mem::take(&mut self.effects.wakes_all_vips);
+        if wakes_all {
             self.agenda.wake_all(now);
         }
-        let due = self.agenda.due(now);
+        let due = self.with_groups(self.agenda.due(now));
+        self.update_results(&due, wakes_all, now);
         if !due.is_empty() {
             self.decide_vips(due, now);
         }
@@ -517,29 +559,49 @@ impl Core {
         }
     }
 
-    /// Decides the VIPs at the positions `due`, and those that depend on them: the rest of their
-    /// groups, and a VIP with `placement = "spread"` that has to move.
+    /// Adds the rest of their groups to some positions of VIPs.
+    fn with_groups(&self, mut due: Vec<usize>) -> Vec<usize> {
+        let leader = |at: &usize| self.vips[*at].settings().leader;
+        let leaders: BTreeSet<VipId> = due.iter().filter_map(leader).collect();
+        if !leaders.is_empty() {
+            let is_due = |at: &usize| leader(at).is_some_and(|id| leaders.contains(&id));
+            due.extend((0..self.vips.len()).filter(is_due));
+            due.sort_unstable();
+            due.dedup();
+        }
+        due
+    }
+
+    /// Updates this node's results of the tests, before the VIPs at the positions `due` compare them.
+    fn update_results(&mut self, due: &[usize], has_news: bool, now: Time) {
+        for index in due {
+            let mut samples = Vec::new();
+            self.with_vip_at(*index, now, |vip, context| samples = vip.measure(context));
+            for sample in samples {
+                self.node.results.record(sample, now);
+            }
+        }
+        let NodeState {
+            results,
+            services,
+            members,
+            ..
+        } = &mut self.node;
+        results.update(has_news, services, members, now, &mut self.effects);
+    }
+
+    /// Decides the VIPs at the sorted positions `due`, and a VIP with `placement = "spread"` that has
+    /// to move.
     fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
         let context = self.node.context(now);
-        let leaders: BTreeSet<VipId> = due
-            .iter()
-            .filter_map(|at| self.vips[*at].settings().leader)
-            .collect();
-        if !leaders.is_empty() {
-            let mut grouped = Vec::new();
-            for (index, vip) in self.vips.iter_mut().enumerate() {
-                if vip
-                    .settings()
-                    .leader
-                    .is_some_and(|leader| leaders.contains(&leader))
-                {
-                    let holder = vip.holder(&context);
-                    grouped.push((&mut vip.candidate, holder));
-                    due.push(index);
-                }
+        let mut grouped = Vec::new();
+        for (index, vip) in self.vips.iter_mut().enumerate() {
+            if vip.settings().leader.is_some() && due.binary_search(&index).is_ok() {
+                let holder = vip.holder(&context);
+                grouped.push((&mut vip.candidate, holder));
             }
-            group::update(grouped, &context);
         }
+        group::update(grouped, &context);
         let is_spread =
             |vip: &&VipInstance| vip.settings().preempt_policy.placement == Placement::Spread;
         let mut rebalance = None;
@@ -570,7 +632,7 @@ impl Core {
         let context = self.node.context(now);
         let decided = due.into_iter().map(|at| (at, &self.vips[at]));
         self.agenda.record(
-            decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(now))),
+            decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(&context))),
             now,
         );
     }
@@ -584,16 +646,16 @@ impl Core {
         };
         let own = path_plan::own_role(&self.vips, &context);
         let NodeState { paths, members, .. } = &mut self.node;
-        let changed_checks = paths.replace_checks(checks);
+        let changed_checks = paths.replace_checks(checks, self.path_plan.has_repair);
         if paths.evaluate(own, members, now) {
             self.effects.publish_node_change();
         }
-        let verdicts = paths.verdicts_on_holds(own);
+        let results = paths.results_of_holds(own);
         self.effects
             .outputs
             .extend(changed_checks.map(Output::CheckPaths));
         for (index, vip) in self.vips.iter_mut().enumerate() {
-            let view = verdicts.get(&vip.id()).copied();
+            let view = results.get(&vip.id()).copied();
             if std::mem::replace(&mut vip.candidate.path.view, view) != view {
                 self.effects.publish_change();
                 self.agenda.wake(index, now);
@@ -625,9 +687,16 @@ impl Core {
         let drained = backends.filter(|backend| backend.admin() != AdminState::Ready);
         let sum = drained.fold(0, |sum, backend| sum ^ hash(backend.id().0));
         self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
-        for vip in &mut self.vips {
-            vip.candidate.moved_to = overrides.pin(vip.name(), now);
-            vip.candidate.move_stamp = overrides.move_stamp(vip.name());
+        for index in 0..self.vips.len() {
+            let leader = self
+                .vip_positions
+                .get(&self.vips[index].settings().elected_as());
+            let name = self.vips[*leader.unwrap_or(&index)].name();
+            let destination = overrides.pin(name, now);
+            let stamp = overrides.move_stamp(name);
+            self.vips[index]
+                .candidate
+                .record_move(destination, stamp, settings.me);
         }
     }
 
@@ -789,49 +858,71 @@ impl Core {
         &self.node.paths
     }
 
-    /// Why an eligible node holds a VIP or doesn't, with the remaining time of a delayed failback,
-    /// or zero. `None` if the node doesn't advertise the VIP. For a VIP in a group, this is the
-    /// reason for the group's leader.
+    /// The addresses that this node holds, and at which no path check gets an answer. The driver
+    /// reports whether clients are served there.
+    pub fn silent_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let candidates = self.vips.iter().map(|vip| &vip.candidate);
+        let silent = candidates.filter(|own| own.path.silent_since.is_some());
+        silent.flat_map(|own| own.tests.addresses.iter().copied())
+    }
+
+    /// Why an eligible node holds a VIP or doesn't, with the remaining time of its wait, or zero.
+    /// `None` if the node doesn't advertise the VIP. For a VIP in a group, this is the reason for the
+    /// group's leader.
     pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
-        let vip = self.vip(vip)?.settings().leader.unwrap_or(vip);
-        let advertised = |id| match self.members().advertised(id, vip) {
-            _ if id == self.node.settings.me => self.advertised(vip, now),
-            theirs => theirs.copied(),
+        let vip = self.vip(vip)?.settings().elected_as();
+        let advertised = |id| {
+            if id == self.node.settings.me {
+                return Some((self.advertised(vip, now)?, self.node.settings.config));
+            }
+            let member = self.members().get(id)?;
+            Some((*member.advertised(vip)?, member.advertisement().config))
         };
-        let holder = self
-            .holder(vip, now)
-            .and_then(|id| Some((id, advertised(id)?)));
-        let eligible = self
-            .members()
-            .candidates(vip, now)
-            .map(|(.., vip)| *vip)
-            .chain(self.advertised(vip, now));
-        let best = eligible
-            .filter(|vip| vip.state != VipState::Initialize)
-            .map(|vip| vip.effective_priority)
-            .max();
-        let holder = holder.as_ref().map(|(id, vip)| (*id, vip));
-        let (reason, seconds) =
-            policy::reason_of(node, &advertised(node)?, holder, best.unwrap_or_default());
+        let (own, own_file) = advertised(node)?;
+        let holder = self.holder(vip, now);
+        let (reason, seconds) = match holder.and_then(advertised) {
+            Some(_) if holder == Some(node) => (Reason::Holds, 0),
+            Some((theirs, file)) => policy::reason_of(node, &own, &theirs, own_file == file),
+            None if own.address_answered => (Reason::AddressAnswered, 0),
+            None => (Reason::Vacant, 0),
+        };
         Some((reason, Duration::from_secs(seconds.into())))
     }
 
-    /// The node to which an operator has moved a VIP or its group, while a fault of that node
-    /// suspends the move.
-    pub fn suspended_move(&self, vip: VipId) -> Option<MemberId> {
-        let leader = self.vip(vip)?.settings().leader.unwrap_or(vip);
-        self.vip(leader)?.candidate.suspended_move()
+    /// The failed tests that are faults of a VIP on a node, as far as this node's file has them.
+    pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Test> {
+        let context = self.node.context(now);
+        let fails = |id| match self.members().get(node) {
+            Some(member) => Streak::of(member, id).is_some_and(Streak::fails),
+            None => self.node.results.get(id, now).fails(),
+        };
+        let vips = self.vip(vip).into_iter();
+        let tests = vips.flat_map(|vip| vip.candidate.tests.failing_anywhere(&context));
+        tests
+            .filter(|(id, _)| fails(*id))
+            .map(|(_, test)| test)
+            .collect()
+    }
+
+    /// The nodes that would get a VIP from this holder but for their back-off, each with its end.
+    pub fn backed_off(&self, vip: VipId, now: Time) -> Vec<(MemberId, Time)> {
+        let context = self.node.context(now);
+        let vips = self.vip(vip).into_iter();
+        let delayed = vips.flat_map(|vip| vip.candidate.delayed_returns(&context));
+        let backed_off = delayed.filter(|(.., reason)| *reason == Reason::BackOff);
+        backed_off.map(|(id, until, _)| (id, until)).collect()
     }
 
     /// Whether the path checks of other nodes suggest a fault on this one.
     pub fn is_unreachable(&self) -> bool {
+        let paths = &self.node.paths;
+        let has_closed_port = paths.abilities.count_closed_ports() > 0;
         self.vips.iter().any(|vip| {
+            let mut failed = vip.own_failures().iter();
             vip.candidate.path.fails_since.is_some()
-                || !vip.serving_nodes().is_empty()
-                    && self.node.paths.watches_clients()
-                    && self.node.paths.abilities.has_closed_port()
-                || vip.path_failure() == Some(PathFailure::Unresolved)
-                || vip.lasting_disadvantage() == Some(Reason::PortClosed)
+                || !vip.serving_nodes().is_empty() && paths.watches_clients() && has_closed_port
+                || vip.is_marked() && has_closed_port
+                || failed.any(|test| matches!(test, Test::Port(..)))
         })
     }
 
@@ -847,8 +938,9 @@ impl Core {
         Some(policy::contribution(tracked, *weight, &self.node.services))
     }
 
-    /// The running nodes, to find out which of them each VIP can do without.
-    pub fn spares(&self, now: Time) -> Spares<'_> {
+    /// The order of the running nodes, to find out which of them each VIP can do without, and where
+    /// it can be moved.
+    pub fn order(&self, now: Time) -> NodeOrder<'_> {
         let mut own = self.advertiser.current(&self.node, &self.vips, now);
         own.vips.sort_unstable_by_key(|vip| vip.vip);
         let others = self
@@ -856,7 +948,16 @@ impl Core {
             .alive_or_suspect(now)
             .map(|(id, member)| (id, member.advertisement().clone()));
         let nodes = others.chain([(self.node.settings.me, own)]).collect();
-        Spares::new(nodes, self.vips.iter().map(VipInstance::settings))
+        let addresses = self
+            .members()
+            .iter()
+            .map(|(id, member)| (id, member.address()));
+        let addresses = addresses.chain([(self.node.settings.me, self.node.settings.address)]);
+        NodeOrder::new(
+            nodes,
+            addresses.collect(),
+            self.vips.iter().map(VipInstance::settings),
+        )
     }
 
     /// Whether a node is this one, or a member that is alive or suspect.

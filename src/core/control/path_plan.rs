@@ -17,7 +17,8 @@ use std::time::Duration;
 use crate::election::Rank;
 use crate::members::Member;
 use crate::model::{
-    Abilities, Cause, Holder, ListenerState, MemberId, PathCheckSettings, Time, Verdict, VipState,
+    Abilities, Cause, Holder, ListenerState, MemberId, PathCheckSettings, PortId, ServiceSettings,
+    Time, VipState,
 };
 use crate::node::Context;
 use crate::paths::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
@@ -48,8 +49,12 @@ pub(super) struct PathPlan {
     /// Increases when checks through a VIP begin to fail. That restarts the checks of the nodes'
     /// own addresses; see [`Way::Node`].
     round: u64,
-    /// The path checks of some VIP fail.
-    has_alarm: bool,
+    /// The failing checks through VIPs, of all nodes.
+    failures: BTreeSet<(MemberId, PortId)>,
+    /// The closed ports at the own addresses of all nodes.
+    closed_ports: usize,
+    /// One of these has just opened. The repair may be that of all nodes, so failed checks run again.
+    pub(super) has_repair: bool,
     planned_at: Time,
     /// The core's revision when the last plan was made.
     revision: u64,
@@ -68,15 +73,26 @@ impl PathPlan {
         }
         self.planned_at = context.now;
         self.revision = revision;
-        let has_alarm = has_failed_path(vips, context);
-        self.round += u64::from(has_alarm && !self.has_alarm);
-        self.has_alarm = has_alarm;
+        let Context {
+            now, members, node, ..
+        } = *context;
+        let paths = &node.paths;
+        let failures: BTreeSet<_> = paths.failed_checks(members, now).collect();
+        self.round += u64::from(!failures.is_subset(&self.failures));
+        self.failures = failures;
+        let others = members
+            .responsive(now)
+            .map(|(_, member)| &member.advertisement().abilities);
+        let closed_ports = others
+            .chain([&paths.abilities])
+            .map(Abilities::count_closed_ports)
+            .sum();
+        self.has_repair = std::mem::replace(&mut self.closed_ports, closed_ports) > closed_ports;
 
-        let paths = &context.node.paths;
         let planner = Planner {
             vips,
             host: &paths.host,
-            abilities: &paths.abilities,
+            has_closed_port: closed_ports > 0,
             context,
         };
         let in_rings = planner.in_rings();
@@ -116,11 +132,11 @@ pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
         context.node.paths.host.other_address,
     ];
     let has_ring = vips.iter().any(|vip| vip.settings().is_all_active);
-    let is_measurable = targets(vips, context).any(|(_, settings)| {
+    let is_measurable = targets(vips, context).any(|(service, settings)| {
         let mut ports = own_addresses
             .iter()
             .flatten()
-            .flat_map(|ip| settings.at_node(*ip));
+            .flat_map(|ip| ports_at_node(*ip, settings_of(service, context), settings, vips));
         ports.next().is_some() || !settings.is_forwarded && has_ring
     });
     OwnRole {
@@ -132,18 +148,51 @@ pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
     }
 }
 
-/// Whether a path check of any VIP fails, on any node.
-fn has_failed_path(vips: &[VipInstance], context: &Context<'_>) -> bool {
-    vips.iter().any(|vip| {
-        matches!(vip.candidate.path.view, Some((_, Verdict::Down)))
-            || context.members.has_failed_path(vip.id())
-    })
+/// The checked ports of a service at a node's own address, each with whether the service listens only
+/// at a VIP. A refused connection then shows that the firewall admits the port. That needs TCP.
+fn ports_at_node(
+    ip: IpAddr,
+    service: Option<&ServiceSettings>,
+    settings: &PathCheckSettings,
+    vips: &[VipInstance],
+) -> BTreeMap<SocketAddr, bool> {
+    let mut ports: BTreeMap<_, _> = settings.at_node(ip).map(|at| (at, false)).collect();
+    let has_vip_only = settings
+        .listen
+        .iter()
+        .any(|at| settings.is_only_at_vip(*at));
+    let Some(service) = service.filter(|service| !service.is_udp && has_vip_only) else {
+        return ports;
+    };
+    let vips = vips.iter().map(VipInstance::settings);
+    for vip in vips.filter(|vip| vip.services.contains(&service.id)) {
+        for at in settings.frontends(&vip.addresses) {
+            if at.is_ipv4() == ip.is_ipv4() && settings.is_only_at_vip(at) {
+                ports.insert(SocketAddr::new(ip, at.port()), true);
+            }
+        }
+    }
+    ports
+}
+
+fn settings_of<'a>(
+    service: Option<&Service>,
+    context: &Context<'a>,
+) -> Option<&'a ServiceSettings> {
+    let id = service?.id();
+    context
+        .node
+        .settings
+        .services
+        .iter()
+        .find(|settings| settings.id == id)
 }
 
 struct Planner<'a> {
     vips: &'a [VipInstance],
     host: &'a Host,
-    abilities: &'a Abilities,
+    /// Some node has a closed port at its own address.
+    has_closed_port: bool,
     context: &'a Context<'a>,
 }
 
@@ -151,32 +200,48 @@ impl Planner<'_> {
     /// What the nodes that a check may reach report about its port.
     fn listener(&self, path: &Path) -> Option<ListenerState> {
         let Context { now, members, .. } = *self.context;
-        let port = path.address.port();
         let of_member = |member: &Member| {
             member
                 .advertisement()
                 .extension
                 .listeners
-                .get(&port)
-                .copied()
+                .state_at(path.address)
         };
-        let own = |port| self.host.listeners.get(&port).copied();
+        let own = |address| self.host.listeners.state_at(address);
         let state = match path.way {
             Way::Router { .. } => {
                 let others = members
                     .responsive(now)
                     .filter_map(|(_, member)| of_member(member));
-                others.chain(own(port)).max()
+                others.chain(own(path.address)).max()
             }
             Way::Backend { .. } => {
                 let (_, settings) = checked_services(self.context)
                     .find(|(service, _)| Some(service.id()) == path.service)?;
-                own(settings.listen.first()?.port())
+                own(*settings.listen.first()?)
             }
+            Way::Node {
+                is_only_at_vip: true,
+                ..
+            } => return Some(ListenerState::OnlyAtVip),
+            Way::Node { member, .. } => match of_member(members.get(member)?)? {
+                ListenerState::Missing if !self.expects_listener(member, path.address.port()) => {
+                    Some(ListenerState::OnlyAtVip)
+                }
+                state => Some(state),
+            },
             _ => of_member(members.get(path.member()?)?),
         };
         // A service can have the same port as a local program at another VIP.
         state.filter(|state| path.service.is_none() || *state == ListenerState::Full)
+    }
+
+    /// Whether a program should listen at a port of `local_ports` on a member.
+    fn expects_listener(&self, member: MemberId, port: u16) -> bool {
+        self.vips.iter().any(|vip| {
+            let is_holder = vip.holder(self.context) == Some(member);
+            vip.candidate.expects_listener(port, is_holder)
+        })
     }
 
     fn through_vips(&self) -> Vec<Check> {
@@ -247,9 +312,9 @@ impl Planner<'_> {
         let id = vip
             .holder(self.context)
             .filter(|_| is_working && node.is_ready())?;
-        let holder = members
-            .get(id)
-            .filter(|holder| holder.is_responsive(now) && self.has_own_config(holder))?;
+        let holder = members.get(id).filter(|holder| {
+            holder.is_responsive(now) && self.context.node.has_same_file(holder)
+        })?;
         let advertised = holder.advertised(vip.id())?;
         // A node that still drains the VIP sends its checks to the next node of the ring. So it can
         // check only if that node is the holder.
@@ -278,10 +343,6 @@ impl Planner<'_> {
             }
             None | Some(_) => able.next().is_none(),
         }
-    }
-
-    fn has_own_config(&self, member: &Member) -> bool {
-        member.advertisement().config == self.context.node.settings.config
     }
 
     /// The source for a path check of an address that this node's kernel has itself. The check has
@@ -343,7 +404,7 @@ impl Planner<'_> {
             .members
             .holders_and_candidates(vip.id(), self.context.now);
         let (id, member, _) = candidates.find(|(.., advertised)| advertised.mac == next)?;
-        self.has_own_config(member).then_some(id)
+        self.context.node.has_same_file(member).then_some(id)
     }
 
     /// The checks at the own addresses of the next node, without the ports that `in_rings` covers.
@@ -351,14 +412,9 @@ impl Planner<'_> {
         let Some((member, next)) = self.next_by_id() else {
             return Vec::new();
         };
-        let Context { now, members, .. } = *self.context;
-        let mut all = members
-            .responsive(now)
-            .map(|(_, member)| &member.advertisement().abilities)
-            .chain([self.abilities]);
         let is_needed = next.advertisement().has_vip_in(VipState::Backup)
             || self.vips.iter().any(|vip| vip.settings().is_all_active)
-            || all.any(Abilities::has_closed_port);
+            || self.has_closed_port;
         let interval = if is_needed {
             IDLE_INTERVAL
         } else {
@@ -385,18 +441,15 @@ impl Planner<'_> {
         let mut checks = BTreeMap::new();
         for (service, settings) in targets(vips, self.context) {
             let backends = forwarded_backends(service, settings);
-            for address in addresses
-                .iter()
-                .flatten()
-                .flat_map(|ip| settings.at_node(*ip))
-            {
+            for (address, is_only_at_vip) in addresses.iter().flatten().flat_map(|ip| {
+                ports_at_node(*ip, settings_of(service, self.context), settings, self.vips)
+            }) {
                 let backends = of_same_version(&backends, address.ip());
                 let is_possible = !settings.is_forwarded || can_forward(member, service, &backends);
-                let is_other_address = address.ip() != next.address();
                 let way = Way::Node {
                     member,
                     round,
-                    is_other_address,
+                    is_only_at_vip,
                 };
                 let check = Check {
                     backends,
@@ -404,7 +457,7 @@ impl Planner<'_> {
                     ..check(way, service, address, Source::Any)
                 };
                 if is_possible && !covered.contains(&(check.path.service, address.port())) {
-                    checks.insert(check.path, check);
+                    checks.insert(check.path.port(), check);
                 }
             }
         }
@@ -440,7 +493,7 @@ impl Planner<'_> {
             .find(|vip| vip.state() != VipState::Initialize)?;
         self.eligible()
             .min_by_key(|(id, _)| id.0.wrapping_sub(me.0))
-            .filter(|(_, next)| self.has_own_config(next))
+            .filter(|(_, next)| self.context.node.has_same_file(next))
     }
 
     fn to_backends(&self) -> Vec<Check> {

@@ -1,6 +1,5 @@
 //! The exchange with other members: their messages, and this node's resignations and vote requests.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::Core;
@@ -9,11 +8,10 @@ use crate::election;
 use crate::event::{Claimant, Output};
 use crate::members::{Member, News, RESPONSIVE_INTERVALS};
 use crate::model::{
-    Advertisement, BackendId, Grant, Incarnation, MemberId, Message, Resignation, ServiceId, Time,
-    VipId, VipState, VoteRequest,
+    Advertisement, Grant, Incarnation, MemberId, Message, Resignation, Time, VipId, VipState,
+    VoteRequest,
 };
 use crate::node::NodeState;
-use crate::services::Service;
 use crate::vip::VipInstance;
 
 impl Core {
@@ -75,13 +73,11 @@ impl Core {
         let known = self.node.members.get(from);
         let is_returning = known.is_some_and(|member| member.is_returning(arrived_at));
         let was_alive = known.is_some_and(|member| member.is_alive(arrived_at));
-        let is_new_contact = is_returning || known.is_none();
         // Advertise at once to a new member, instead of letting it wait for an interval.
         self.effects.advertise_now |= known.is_none();
         // The last decision may have counted this member as silent, so decide all VIPs again.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
         self.contact_mentioned(&advertisement, now);
-        let lost_services = self.services_lost_by(from, &advertisement);
         match self.node.members.record_advertisement(
             from,
             address,
@@ -96,15 +92,6 @@ impl Core {
                     self.agenda.wake(*index, now);
                 }
             }
-        }
-        // The sender holds a VIP and has just lost these services' backends. Check them at once: it
-        // hands the VIP over as soon as this node shows that it still reaches them.
-        self.node.services.check_now(
-            |service| lost_services.contains(&service),
-            &mut self.effects,
-        );
-        if holds && is_new_contact {
-            self.restart_preempt_delays(from, now);
         }
         if holds {
             self.advertiser.join_holder(&self.node, &self.vips, now);
@@ -183,63 +170,6 @@ impl Core {
                 && (vip.is_holding() || election::holder(members, vip.id(), now).is_some());
         }
         needs_reply
-    }
-
-    /// Restarts `preempt_delay` for the VIPs that `holder` holds. The delay counts from the first
-    /// contact with the holder, also after a network split.
-    fn restart_preempt_delays(&mut self, holder: MemberId, now: Time) {
-        for vip in &mut self.vips {
-            if self
-                .node
-                .members
-                .advertised(holder, vip.id())
-                .is_some_and(|vip| vip.state == VipState::Active)
-            {
-                vip.candidate.since = now;
-            }
-        }
-    }
-
-    /// The services behind the VIPs that `from` holds and whose backends it has lost since its last
-    /// advertisement.
-    fn services_lost_by(&self, from: MemberId, new: &Advertisement) -> BTreeSet<ServiceId> {
-        let Some(member) = self.node.members.get(from) else {
-            return BTreeSet::new();
-        };
-        let lost = new.vips.iter().filter(|new| {
-            new.has_holder_lost_backends()
-                && member
-                    .advertised(new.vip)
-                    .is_some_and(|before| before.backends_reached_ago.is_some())
-        });
-        let vips = lost.filter_map(|lost| self.vip(lost.vip));
-        vips.flat_map(|vip| {
-            self.node
-                .services
-                .tracked_by(vip.settings())
-                .map(Service::id)
-        })
-        .collect()
-    }
-
-    /// Whether the holder of a VIP that tracks this backend's service has lost all usable backends
-    /// of a tracked service. That holder needs this node's results at once, to decide on a
-    /// hand-over.
-    pub(super) fn is_lost_by_holder(&self, backend: BackendId, now: Time) -> bool {
-        let NodeState {
-            members, services, ..
-        } = &self.node;
-        let Some((own, _)) = services.backend(backend) else {
-            return false;
-        };
-        self.vips.iter().any(|vip| {
-            members
-                .holders_and_candidates(vip.id(), now)
-                .any(|(_, _, vip)| vip.has_holder_lost_backends())
-                && services
-                    .tracked_by(vip.settings())
-                    .any(|service| service.id() == own.id())
-        })
     }
 
     /// Sends an advertisement to the members that wait for one. Queries that have arrived together

@@ -77,9 +77,9 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             is_all_active: false,
             spreads_by_source: false,
             path_check: None,
-            program_checks: Vec::new(),
+            highest_priority: 0,
             checks_spreading: false,
-            has_service: true,
+            services: vec![crate::ServiceId(1)],
             local_ports: Vec::new(),
             is_routed: false,
             track,
@@ -134,6 +134,8 @@ impl TestNode {
         }
         for check in checks {
             node.handle(Input::CommandChecked {
+                age: std::time::Duration::ZERO,
+                is_extra: false,
                 check: check.id,
                 failure: None,
             });
@@ -184,6 +186,7 @@ impl TestNode {
 
     fn check_backend(&mut self, name: &str, success: bool) {
         self.handle(Input::HealthChecked {
+            age: std::time::Duration::ZERO,
             backend: backend(name),
             address: Some(address(1)),
             failure: (!success).then_some(crate::CheckFailure::Refused),
@@ -326,6 +329,7 @@ fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
 fn an_incomplete_round_waits_for_new_backends_too() {
     let mut core = Core::new(settings(101, &["web1", "web2"], &[]), Time::ZERO);
     let checked = Input::HealthChecked {
+        age: std::time::Duration::ZERO,
         backend: backend("web1"),
         address: Some(address(1)),
         failure: None,
@@ -339,6 +343,8 @@ fn an_incomplete_round_waits_for_new_backends_too() {
 fn checks_keep_their_verdicts() {
     let mut node = TestNode::holding(settings(101, &["web1"], &["disk", "link"]));
     node.handle(Input::CommandChecked {
+        age: std::time::Duration::ZERO,
+        is_extra: false,
         check: check("link"),
         failure: Some(crate::CommandFailure::Number(1)),
     });
@@ -362,6 +368,8 @@ fn a_new_check_releases_no_vip_before_its_first_result() {
         assert!(node.has_kept_vip());
     }
     node.handle(Input::CommandChecked {
+        age: std::time::Duration::ZERO,
+        is_extra: false,
         check: check("disk"),
         failure: Some(crate::CommandFailure::Number(1)),
     });
@@ -620,6 +628,7 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
         // repetitions that change nothing.
         let results = [false, false, false, false, true, true, true, true];
         let inputs = results.map(|success| Input::HealthChecked {
+            age: std::time::Duration::ZERO,
             backend,
             address,
             failure: (!success).then_some(crate::CheckFailure::Refused),

@@ -1,18 +1,23 @@
 //! The rank, by which all nodes order the candidates for a VIP.
 
+use std::cmp::{Ordering, Reverse};
 use std::net::IpAddr;
 
 use crate::members::{Advertising, Members};
-use crate::model::{Time, VipAdvertisement, VipId};
+use crate::model::{ADDRESS_OWNER, Time, VipAdvertisement, VipId};
 
 /// The rank of a candidate for a VIP. Ranks are compared field by field, and the higher one wins.
 /// Each node advertises its own rank, so all nodes have the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
+    /// The node holds the leader of the VIP's group.
     pub(crate) is_pinned: bool,
-    /// The node hasn't failed the path checks, and no other node is known to serve clients better.
-    pub(crate) is_fit: bool,
+    /// The node has priority 255, so its kernel always answers for the address.
+    pub(crate) is_owner: bool,
+    pub(crate) faults: Reverse<u8>,
     pub(crate) effective_priority: u8,
+    /// An operator has moved the VIP to the node.
+    pub(crate) is_destination: bool,
     pub(crate) position: u16,
     /// The higher address wins a tie (RFC 9568 section 6.4.3).
     pub(crate) address: IpAddr,
@@ -27,18 +32,33 @@ impl Rank {
     pub fn advertised(vip: &VipAdvertisement, address: IpAddr) -> Self {
         Self {
             is_pinned: vip.pinned,
-            is_fit: vip.path_failure.is_none() && !vip.is_worse,
+            is_owner: vip.effective_priority == ADDRESS_OWNER,
+            faults: Reverse(vip.fitness.all_faults()),
             effective_priority: vip.effective_priority,
+            is_destination: vip.fitness.is_destination,
             position: vip.position,
             address,
         }
     }
 
-    /// Whether two ranks differ only in the tie-breakers, position and address. The policy doesn't
-    /// move a VIP for those.
-    pub(super) fn ties_with(self, other: Self) -> bool {
-        let merit = |rank: Self| (rank.is_pinned, rank.is_fit, rank.effective_priority);
-        merit(self) == merit(other)
+    /// Compares two ranks without position and address. A holder wins a tie before those count.
+    pub fn compare_merit(self, other: Self) -> Ordering {
+        let tied = Self {
+            position: other.position,
+            address: other.address,
+            ..self
+        };
+        tied.cmp(&other)
+    }
+
+    /// This backup's rank for a comparison with the holder. If it `fails_check` that the holder
+    /// passes, fewer faults don't count: the check may tell the primary database from a replica.
+    #[must_use]
+    pub(crate) fn beside_holder(mut self, holder: Self, fails_check: bool) -> Self {
+        if fails_check {
+            self.faults = self.faults.min(holder.faults);
+        }
+        self
     }
 }
 

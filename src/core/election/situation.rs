@@ -212,12 +212,12 @@ impl Situation<'_> {
         }
         let own_age = self.now.since(since);
         let other_age = vip.held_for + self.now.since(member.advertised_at());
-        let is_tie = self.own.rank.ties_with(Rank::of(other));
+        let is_tie = self.own.rank.compare_merit(Rank::of(other)).is_eq();
         if self.own.rank > Rank::of(other) {
             let preempts = self.own.preempts && !is_tie;
             !preempts && other_age > own_age + SENIORITY / 2
         } else {
-            let is_preempted = vip.preempts() && !is_tie;
+            let is_preempted = vip.fitness.preempts && !is_tie;
             is_preempted || own_age <= other_age + SENIORITY
         }
     }

@@ -36,8 +36,8 @@ pub(crate) use self::loss::Losses;
 
 use self::loss::MAX_LOSS;
 use crate::model::{
-    Advertisement, Holder, Incarnation, LastSeen, Mac, MemberId, Time, Verdict, VipAdvertisement,
-    VipId, VipState, Voters,
+    Advertisement, Holder, Incarnation, LastSeen, Mac, MemberId, TestReport, Time, Verdict,
+    VipAdvertisement, VipId, VipState, Voters,
 };
 
 /// A member is suspect after this many half intervals of silence.
@@ -97,6 +97,8 @@ struct VipSummary {
     has_working_path: bool,
     /// A member's path checks through the VIP fail.
     has_failed_path: bool,
+    /// A member knows that such a check has passed at some time.
+    has_answered: bool,
 }
 
 impl VipSummary {
@@ -104,6 +106,7 @@ impl VipSummary {
         self.highest_term = self.highest_term.max(vip.term);
         self.active
             .extend((vip.state == VipState::Active).then_some(position));
+        self.has_answered |= vip.has_answered;
         self.has_ring |= vip.in_ring;
         self.has_neighbour |= vip.neighbour.is_some();
         self.has_working_path |= vip.path == Verdict::Up;
@@ -466,11 +469,11 @@ impl Members {
             .find_map(|(_, _, vip)| vip.neighbour)
     }
 
-    /// Whether any member's last advertisement reports failing path checks through the VIP.
-    pub(crate) fn has_failed_path(&self, vip: VipId) -> bool {
+    /// Whether a member knows that a path check through the VIP has passed at some time.
+    pub(crate) fn has_answered(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
-            .is_some_and(|summary| summary.has_failed_path)
+            .is_some_and(|summary| summary.has_answered)
     }
 
     /// The combined result of the members' path checks through a VIP while `holder` has it: `Up` if
@@ -517,6 +520,13 @@ impl Members {
     ) -> impl Iterator<Item = Advertising<'_>> {
         self.advertising(vip).filter(move |(_, member, vip)| {
             vip.state != VipState::Initialize && member.is_alive(now)
+        })
+    }
+
+    /// The members that hold the VIP or are candidates for it, until they count as dead.
+    pub(crate) fn eligible(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
+        self.advertising(vip).filter(move |(_, member, vip)| {
+            vip.state != VipState::Initialize && member.is_present(now)
         })
     }
 
@@ -751,10 +761,13 @@ impl Member {
     fn news_since(&self, before: &Self) -> News {
         let new = &self.advertisement;
         let old = &before.advertisement;
+        let [new_tests, old_tests] =
+            [new, old].map(|one| one.tests.iter().map(TestReport::without_ages));
         let has_changed = (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
             || (new.leaving, new.config) != (old.leaving, old.config)
-            || (new.guard_runs, new.usable_services) != (old.guard_runs, old.usable_services)
+            || new.guard_runs != old.guard_runs
+            || new_tests.ne(old_tests)
             || (&new.abilities, &new.findings) != (&old.abilities, &old.findings)
             || (&new.voters, new.can_vote) != (&old.voters, old.can_vote)
             || new.extension != old.extension
@@ -779,7 +792,6 @@ impl Member {
 /// A copy of a VIP's entry with its ages set to zero, so that a comparison finds only real changes.
 fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
     VipAdvertisement {
-        backends_reached_ago: vip.backends_reached_ago.map(|_| Duration::ZERO),
         held_for: Duration::ZERO,
         ..*vip
     }

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Cause, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters};
+use crate::model::{Cause, MemberId, PortId, Reason, TestReport, Verdict, VipId, VipState, Voters};
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
 pub(crate) const ADDRESS_OWNER: u8 = 255;
@@ -117,9 +117,9 @@ pub struct Advertisement {
     pub guard: Incarnation,
     /// The sender's guard process has started, so the sender can acquire a VIP at once.
     pub guard_runs: bool,
-    /// How many services have a usable backend on the sender.
-    pub usable_services: u16,
-    /// The sender's routes, open ports and load, which other nodes compare with their own.
+    /// The sender's results of the tests that fail on any node, sorted by id.
+    pub tests: Vec<TestReport>,
+    /// The sender's open ports and load.
     pub abilities: Abilities,
     /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
     #[serde(skip)]
@@ -143,13 +143,44 @@ pub struct Advertisement {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Extension {
     /// The sender's ports of services and local programs that are in an unusual state.
-    pub listeners: BTreeMap<u16, ListenerState>,
+    pub listeners: Listeners,
     /// An own address of the sender in a VIP's network, of the IP version that its messages don't use.
     pub other_address: Option<IpAddr>,
     /// The members whose multicast advertisements reach the sender, while their unicast ones don't.
     pub only_multicast_from: Vec<MemberId>,
     /// A hash of the backends that operators have taken out of use, as far as the sender has learned.
     pub drained_backends: u64,
+}
+
+/// A node's TCP ports in an unusual state. The entry of an unspecified address applies to all addresses
+/// of its IP version that have none of their own.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Listeners(pub BTreeMap<SocketAddr, ListenerState>);
+
+impl Listeners {
+    /// The most entries that an advertisement has.
+    const MAX_ADVERTISED: usize = 64;
+
+    /// The state of one address and port; `None` if it is the usual one.
+    pub fn state_at(&self, address: SocketAddr) -> Option<ListenerState> {
+        let exact = self.0.get(&address);
+        exact.or_else(|| self.0.get(&wildcard(address))).copied()
+    }
+
+    /// The entries for an advertisement. Full ports go first, so that no client can cause a move.
+    pub(crate) fn advertised(&self) -> Self {
+        let mut entries: Vec<_> = self.0.clone().into_iter().collect();
+        entries.sort_by_key(|(_, state)| *state != ListenerState::Full);
+        Self(entries.into_iter().take(Self::MAX_ADVERTISED).collect())
+    }
+}
+
+/// The same port at the unspecified address of the same IP version.
+pub fn wildcard(address: SocketAddr) -> SocketAddr {
+    match address {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, address.port()).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, address.port()).into(),
+    }
 }
 
 /// What a node measures at one of its own TCP ports. Of several listeners, the last state counts.
@@ -161,8 +192,7 @@ pub enum ListenerState {
     Missing,
     /// The host's firewall has no rule that admits the forwarded packets to one of the backends.
     Blocked,
-    /// The accept queue is full, clients wait at a service's limit, or a forwarded backend has few
-    /// source ports left.
+    /// The accept queue is full, or a forwarded backend has few source ports left.
     Full,
 }
 
@@ -173,13 +203,9 @@ impl Advertisement {
     }
 }
 
-/// Measured facts about how well a node can serve clients. The policy compares them between nodes,
-/// and prefers a node that can do something that another one can't.
+/// What the path checks of other nodes and the clients have shown about a node's ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Abilities {
-    /// For how many IP versions of its VIPs with `active = "all"` the node has a default route: 0
-    /// to 2.
-    pub default_routes: u8,
     /// The node's service ports that the latest path checks of other nodes have found closed.
     /// `None` if no node checks them.
     pub closed_ports: Option<BTreeSet<PortId>>,
@@ -190,6 +216,13 @@ pub struct Abilities {
     pub served_ports: BTreeSet<PortId>,
     /// Clients have lately opened more connections to the node than a path check would.
     pub is_busy: bool,
+}
+
+impl Abilities {
+    /// How many of the node's ports another node's path checks have found closed.
+    pub(crate) fn count_closed_ports(&self) -> usize {
+        self.closed_ports.as_ref().map_or(0, BTreeSet::len)
+    }
 }
 
 /// The results of a node's path checks, by the member that they concern.
@@ -227,47 +260,41 @@ pub struct VipAdvertisement {
     /// The MAC address with which the node answers for the VIP.
     pub mac: Mac,
 
-    /// An operator's move or the VIP's group pins the VIP to this node. This and the next four
-    /// fields are the node's rank in the election.
+    /// The node holds the leader of the VIP's group. This and the next three fields give the node's
+    /// rank in the election.
     pub pinned: bool,
-    /// Set if the node has handed the VIP over because it failed the path checks.
-    pub path_failure: Option<PathFailure>,
-    /// Another candidate can serve clients better: for example, it reaches a gateway or has a port
-    /// open, and this node doesn't.
-    pub is_worse: bool,
+    /// The node's faults, and the parts of its priority.
+    pub fitness: Fitness,
     /// The effective priority.
     pub effective_priority: u8,
     /// The tie-breaker for `placement = "spread"`: each VIP orders the nodes differently, and the
     /// highest number wins. 0 with another placement.
     pub position: u16,
 
-    /// Why the node doesn't preempt, that is, doesn't ask a living holder of lower priority for the
-    /// VIP. `None` if it preempts.
-    pub no_preempt_reason: Option<Reason>,
     /// The node has just started, or is isolated. When a whole cluster starts, nodes of lower
     /// priority wait for such a node, so that the VIP doesn't move twice.
     pub starting: bool,
-    /// How many backends of the services that the VIP tracks the node reaches.
-    pub reached_backends: u16,
-    /// How long ago the node last reached a backend of each service that the VIP tracks. `None` if
-    /// one of them has no usable backend.
-    pub backends_reached_ago: Option<Duration>,
     /// The address of a machine on the VIP's network that the node reaches, and that is no member.
     /// It proves that the node is connected to that network.
     pub neighbour: Option<IpAddr>,
-    /// Whether a gateway on the VIP's interface answers. `None` if it has none.
-    pub reaches_gateway: Option<bool>,
     /// The node is in the VIP's ring, the chain of nodes that pass each other the packets of their
     /// connections. So it may have clients. The holder sets this only with `active = "all"`.
     pub in_ring: bool,
     /// The node gets a share of the new connections. Only with `active = "all"`.
     pub serves: bool,
-    /// How many of the checks that the VIP tracks don't pass on the node: 0 to 127. Only those of
-    /// its local program count, unless an operator has moved the VIP, or it has `active = "all"` and
-    /// `local_ports`.
+    /// How many of the checks that the VIP tracks don't pass on the node: 0 unless the VIP has
+    /// `active = "all"` and `local_ports`.
     pub failed_checks: u8,
     /// The result of the node's path checks of `reported_holder`.
     pub path: Verdict,
+    /// One of these checks passes, is excused, or has no result yet.
+    pub path_may_serve: bool,
+    /// A path check through the VIP has passed at some time, as far as the node knows.
+    pub has_answered: bool,
+    /// The node fails the path checks through the VIP, or did so at the end of its last hold.
+    pub is_marked: bool,
+    /// New clients of one of the VIP's ports have to wait on the node.
+    pub is_full: bool,
 
     /// How many connections are still open on a node from which the VIP has moved; `None` until
     /// they are counted. This and the following fields are only shown to operators.
@@ -278,32 +305,38 @@ pub struct VipAdvertisement {
     pub hand_over_refusal: Option<HandOverRefusal>,
 }
 
-impl VipAdvertisement {
-    /// Whether the node replaces a living holder of lower priority.
-    pub(crate) fn preempts(&self) -> bool {
-        self.no_preempt_reason.is_none()
-    }
-
-    /// Whether the node may preempt a holder whose priority has not dropped. A node that has lost
-    /// the VIP by failing the path checks may not.
-    pub(crate) fn preempts_steady_holder(&self) -> bool {
-        self.preempts() && self.path_failure.is_none()
-    }
-
-    /// Whether the node holds the VIP, but has no usable backend of a service that the VIP tracks.
-    pub(crate) fn has_holder_lost_backends(&self) -> bool {
-        self.state == VipState::Active && self.backends_reached_ago.is_none()
-    }
+/// How well a node suits a VIP; see `policy/POLICY.md`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Fitness {
+    /// The number of the VIP's tests that fail on the node, without tracked checks.
+    pub faults: u8,
+    /// The node is a backup with a mark that none of these tests explains. That is one more fault.
+    pub has_hidden_fault: bool,
+    /// One of `faults` is not a fault of the holder.
+    pub has_extra_fault: bool,
+    /// A tracked check or service fails on the node, and passes on the holder.
+    pub has_extra_failed_check: bool,
+    /// The configured priority, 1 to 255.
+    pub base_priority: u8,
+    /// The sum of the weights that count.
+    pub points: i32,
+    /// An operator has moved the VIP to the node.
+    pub is_destination: bool,
+    /// The node can have only the IPv4 or only the IPv6 addresses of the VIP or of its group.
+    pub is_partial: bool,
+    /// The node takes the VIP from a holder for its priority alone.
+    pub preempts: bool,
+    /// The node's `preempt_delay`. It is sent in milliseconds.
+    pub preempt_delay: Duration,
+    /// Why the node should not replace a living holder yet.
+    pub not_ready: Option<Reason>,
 }
 
-/// The state of a node that has handed its VIP over because other nodes' path checks through the
-/// VIP failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum PathFailure {
-    /// No path check of a later holder has succeeded, so the fault may not be this node's.
-    Unresolved,
-    /// A path check of a later holder has succeeded, so the move has avoided the fault.
-    Avoided,
+impl Fitness {
+    /// The number of faults that counts for the order.
+    pub fn all_faults(&self) -> u8 {
+        self.faults.saturating_add(self.has_hidden_fault.into())
+    }
 }
 
 /// Why a holder doesn't hand its VIP to a candidate.
@@ -313,7 +346,7 @@ pub struct HandOverRefusal {
     pub candidate: MemberId,
     /// Why the holder keeps the VIP.
     pub reason: Reason,
-    /// The remaining seconds of a delayed failback, rounded up. 0 for other reasons.
+    /// The remaining seconds of `preempt_delay` or the back-off, rounded up. 0 for other reasons.
     pub seconds: u16,
 }
 

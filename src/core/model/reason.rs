@@ -6,33 +6,36 @@ use strum::VariantArray;
 /// new ones at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub enum Reason {
-    /// The node is the holder, and no eligible one has a higher priority.
+    /// The node is the holder.
     Holds,
-    /// The node is the holder, although another eligible one has a higher priority.
-    HoldsOutranked,
-    /// The node is the holder, and an operator has moved the VIP to it.
-    HoldsPinned,
     /// No node holds the VIP, and the election is not over.
     Vacant,
     /// No node holds the VIP, but another machine answers for the address.
     AddressAnswered,
-    /// An operator has moved the VIP to the holder.
-    PinnedElsewhere,
+    /// The holder has fewer faults.
+    MoreFaults,
+    /// The node has fewer faults, but fails a tracked check that the holder passes.
+    CheckFailed,
     /// The holder has a higher priority.
     LowerPriority,
+    /// The holder has the same priority, and an operator has moved the VIP to it.
+    MovedElsewhere,
     /// The holder has the same priority.
     EqualPriority,
     /// The node has `preempt = false`.
     NoPreempt,
+    /// The node's configuration differs from the holder's.
+    OtherFile,
     /// The node's `preempt_delay` has not passed.
     PreemptDelay,
-    /// The node has handed the VIP over because other nodes' path checks through the VIP failed.
-    PathFailed,
-    /// The node's backends have only just come back, or the node may be losing the clients'
-    /// network.
+    /// The node waits because it has lost the VIP repeatedly.
+    BackOff,
+    /// The holder fails a test, and the next runs will show whether the node fails it, too.
+    AwaitsProof,
+    /// The holder fails a test that has no result on the node.
+    NoProof,
+    /// The node has only just got the VIP's network back, or may be losing it.
     Recovering,
-    /// Another node has usable backends for more services.
-    FewerServices,
     /// The node's verdict on a backend differs from the holder's, and it has run too few health
     /// checks to confirm it.
     BackendsUnconfirmed,
@@ -47,15 +50,8 @@ pub enum Reason {
     /// The node would not get the votes of a majority: it reaches too few voters, or these have
     /// just started.
     NoMajority,
-    /// The holder has lost its backends, and waits for the node's health checks to show whether the
-    /// node has lost them, too.
-    BackendsCompared,
-    /// Path checks find a service's port closed on the node, and open on another node.
-    PortClosed,
     /// The path check of the node's ports has no result yet.
     PortUnchecked,
-    /// The failback to the node is delayed, because the node has lost the VIP repeatedly.
-    FailbackDelayed,
     /// The holder waits for a still better node that is about to become ready, so that the VIP
     /// moves only once.
     BetterNodeExpected,
@@ -64,13 +60,6 @@ pub enum Reason {
     NotFirst,
     /// The holder and the node have not exchanged their latest state yet.
     Pending,
-    /// The node's gateway doesn't answer, and that of another node does.
-    GatewaySilent,
-    /// The node has no default route, and another node has one.
-    NoDefaultRoute,
-    /// More tracked checks fail on the node than on another one. Only for a VIP with `local_ports`
-    /// that all nodes announce by a route.
-    CheckFailed,
 }
 
 impl Reason {
@@ -85,7 +74,7 @@ impl Reason {
                 | Self::HolderNotReceived
                 | Self::GuardStarting
                 | Self::ConnectionSync
-                | Self::BackendsCompared
+                | Self::AwaitsProof
                 | Self::PortUnchecked
                 | Self::BetterNodeExpected
                 | Self::Pending

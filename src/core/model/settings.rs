@@ -220,6 +220,8 @@ pub struct VipSettings {
     pub addresses: Vec<IpAddr>,
     /// The configured priority: 1 to 254, or 255 for the address owner.
     pub base_priority: u8,
+    /// The highest priority that the file gives to a node by its name; 0 without one.
+    pub highest_priority: u8,
     /// How often this node advertises.
     pub advertisement_interval: Duration,
     /// When a living holder is replaced.
@@ -233,14 +235,12 @@ pub struct VipSettings {
     pub leader: Option<VipId>,
     /// Whether `notify` commands run after the VIP's transitions.
     pub has_notify: bool,
-    /// A service listens on one of the VIP's addresses.
-    pub has_service: bool,
+    /// The services that listen on one of the VIP's addresses.
+    pub services: Vec<ServiceId>,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: Vec<u16>,
     /// The addresses for the path checks of `local_ports`; `None` if there are no such checks.
     pub path_check: Option<PathCheckSettings>,
-    /// The tracked checks of a local port or of a process, which stand for the VIP's program.
-    pub program_checks: Vec<CheckId>,
     /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
     pub drain_timeout: Duration,
     /// All candidates serve clients: `active = "all"`.
@@ -255,6 +255,15 @@ pub struct VipSettings {
 }
 
 impl VipSettings {
+    /// The VIP whose order decides where this one is: the leader of its group, or itself.
+    pub(crate) fn elected_as(&self) -> VipId {
+        self.leader.unwrap_or(self.id)
+    }
+
+    pub(crate) fn has_service(&self) -> bool {
+        !self.services.is_empty()
+    }
+
     pub(crate) fn has_local_ports(&self) -> bool {
         !self.local_ports.is_empty()
     }
@@ -266,7 +275,7 @@ impl VipSettings {
 
     /// Whether any connections should continue on the old holder after a planned move.
     pub(crate) fn drains(&self) -> bool {
-        self.has_service || self.has_local_ports() && !self.drain_timeout.is_zero()
+        self.has_service() || self.has_local_ports() && !self.drain_timeout.is_zero()
     }
 }
 
@@ -275,7 +284,7 @@ impl VipSettings {
 pub struct PreemptPolicy {
     /// This node replaces a living holder of lower priority.
     pub preempt: bool,
-    /// How long this node has to be a candidate before it replaces a living holder.
+    /// How long this node has to be better than a working holder before it replaces it.
     pub preempt_delay: Duration,
     /// Repeated failbacks to the same node are delayed.
     pub damped: bool,

@@ -133,6 +133,16 @@ pub enum Cause {
     AddressesReplaced,
     /// A running node has a version whose messages this node can't read.
     OtherVersion,
+    /// The holder's gateway is silent, and that of another node answers.
+    GatewaySilent,
+    /// The holder of a VIP with `active = "all"` has no default route, and another node has one.
+    NoDefaultRoute,
+    /// No program on the holder listens at one of `local_ports`, and one on another node does.
+    NoListener,
+    /// A service has no usable backend on the holder, and has one on another node.
+    NoBackend,
+    /// A tracked check fails on the holder of a VIP whose `local_ports` a router spreads.
+    CheckFailed,
 }
 
 impl Cause {
@@ -148,6 +158,11 @@ impl Cause {
                 | Self::Group
                 | Self::Conflict
                 | Self::PathFailed
+                | Self::GatewaySilent
+                | Self::NoDefaultRoute
+                | Self::NoListener
+                | Self::NoBackend
+                | Self::CheckFailed
         )
     }
 

@@ -2,12 +2,14 @@
 //! it.
 
 mod readiness;
+mod results;
 mod transfers;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::readiness::Readiness;
+pub(crate) use self::results::{Sample, Streak, TestResults};
 
 use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
@@ -73,6 +75,7 @@ pub(crate) struct NodeState {
     pub(crate) readiness: Readiness,
     pub(crate) transfers: TransferWait,
     pub(crate) paths: Paths,
+    pub(crate) results: TestResults,
     /// The sequence number of the last advertisement.
     pub(crate) sequence: u64,
     /// When the fence closes, and the kernel starts to drop packets, for the first of the held
@@ -114,6 +117,7 @@ impl NodeState {
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
             transfers: TransferWait::default(),
             paths: Paths::default(),
+            results: TestResults::default(),
             sequence: 0,
             fence_closes_at: now,
             guard_runs: true,
@@ -223,7 +227,7 @@ impl NodeState {
     }
 
     /// The first moment after `time` at which all VIPs need a decision without an input: a member
-    /// has been silent for long enough, the fence closes, or this node begins to vote or may
+    /// has been silent for long enough, the fence closes, a test settles, or this node begins to vote or may
     /// rebalance again.
     pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
         let timeouts = self
@@ -233,6 +237,7 @@ impl NodeState {
         timeouts
             .chain([self.fence_closes_at, self.other_version_until])
             .chain(self.votes_from())
+            .chain(self.results.settling_times())
             .chain(self.rebalances_from())
             .filter(|at| time < *at)
             .min()
@@ -252,12 +257,15 @@ impl NodeState {
         }
     }
 
+    pub(crate) fn has_same_file(&self, member: &Member) -> bool {
+        member.advertisement().config == self.settings.config
+    }
+
     /// Whether only one of this node and a member has learned of a backend's drain, or of its end.
     /// Their backends can't be compared meanwhile.
     pub(crate) fn has_other_drains_than(&self, member: &Member) -> bool {
         let theirs = member.advertisement();
-        theirs.config == self.settings.config
-            && theirs.extension.drained_backends != self.drained_backends
+        self.has_same_file(member) && theirs.extension.drained_backends != self.drained_backends
     }
 
     /// Each service with its settings, in the file's order.

@@ -6,15 +6,15 @@
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-pub(crate) use self::results::OwnRole;
 pub use self::results::Paths;
+pub(crate) use self::results::{HoldResult, OwnRole};
 
 use crate::model::{
-    FailureKind, Holder, ListenerState, MemberId, PathCheckSettings, PortId, ServiceId, VipId,
-    VipSettings,
+    FailureKind, Holder, ListenerState, Listeners, MemberId, PathCheckSettings, PortId, ServiceId,
+    VipId, wildcard,
 };
 
 /// How many ports of a service the path checks connect to. A range can have thousands of ports, and
@@ -57,22 +57,23 @@ impl Path {
         matches!(self.way, Way::Node { .. })
     }
 
-    /// The id of the checked port. For a check of a node's own address the id leaves that address
-    /// out, so that the same port can be compared between nodes.
-    fn port(&self) -> PortId {
-        let ip = match self.way {
+    /// The id of the checked port.
+    pub(crate) fn port(&self) -> PortId {
+        match self.way {
             Way::Node {
-                is_other_address: true,
+                is_only_at_vip: true,
                 ..
-            } => Ipv6Addr::UNSPECIFIED.into(),
-            Way::Node { .. } => Ipv4Addr::UNSPECIFIED.into(),
-            _ => self.address.ip(),
-        };
-        PortId::new(
-            self.service.unwrap_or_default(),
-            SocketAddr::new(ip, self.address.port()),
-        )
+            } => own_port(None, self.address),
+            Way::Node { .. } => own_port(self.service, self.address),
+            _ => PortId::new(self.service.unwrap_or_default(), self.address),
+        }
     }
+}
+
+/// The id of a port at the nodes' own addresses. It has only the IP version of `address`, so that
+/// the port can be compared between nodes. `service` is `None` if no service listens there.
+pub fn own_port(service: Option<ServiceId>, address: SocketAddr) -> PortId {
+    PortId::new(service.unwrap_or_default(), wildcard(address))
 }
 
 /// How the packets of a check get to their destination.
@@ -89,11 +90,12 @@ pub enum Way {
         holder: Holder,
     },
     /// To a node's own address. `round` increases when checks through a VIP fail, which discards
-    /// the earlier results. `is_other_address`: it is not the address of the node's messages.
+    /// the earlier results. `is_only_at_vip`: the service doesn't listen there, so the check shows only
+    /// whether the firewall admits its port.
     Node {
         member: MemberId,
         round: u64,
-        is_other_address: bool,
+        is_only_at_vip: bool,
     },
     /// Through a VIP to the next node of its ring. If the VIP `is_routed`, the packets use a tunnel
     /// between the nodes, which new clients don't use.
@@ -174,13 +176,14 @@ pub struct Host {
     /// For each address of a VIP with a ring: the own address from which this node can check it,
     /// and whether this node has a default route for it.
     pub sources: BTreeMap<IpAddr, (IpAddr, bool)>,
-    /// For how many IP versions this machine has a default route; see
-    /// [`Abilities::default_routes`](crate::Abilities::default_routes).
-    pub default_routes: u8,
+    /// The addresses of VIPs with `active = "all"` for whose clients this machine has no default route.
+    pub without_default_route: BTreeSet<IpAddr>,
+    /// The VIPs with a port at which new clients have to wait on this node.
+    pub full_vips: BTreeSet<VipId>,
     /// The conntrack table is full, so this node's own kernel drops the checks.
     pub is_table_full: bool,
     /// See [`Extension::listeners`](crate::Extension::listeners).
-    pub listeners: BTreeMap<u16, ListenerState>,
+    pub listeners: Listeners,
     /// See [`Extension::other_address`](crate::Extension::other_address).
     pub other_address: Option<IpAddr>,
 }
@@ -193,6 +196,9 @@ pub struct Clients {
     /// The ports to which clients on other machines have connected since the last report. Filled
     /// only while [`Paths::watches_clients`].
     pub served: BTreeSet<PortId>,
+    /// How long ago a client on another machine, new or old, was served at any port of an address.
+    /// Filled only for [`Core::silent_addresses`](crate::Core::silent_addresses).
+    pub last_served: BTreeMap<IpAddr, Duration>,
 }
 
 impl PathCheckSettings {
@@ -208,6 +214,11 @@ impl PathCheckSettings {
             .take(PORTS_PER_SERVICE)
     }
 
+    /// Whether the port of this address of a VIP has no listener at the nodes' own addresses.
+    pub(crate) fn is_only_at_vip(&self, address: SocketAddr) -> bool {
+        !self.is_forwarded && !self.listeners.contains(&wildcard(address))
+    }
+
     /// The checked ports of the service on the first IPv4 and the first IPv6 address at which a VIP
     /// has it.
     pub fn frontends(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
@@ -221,19 +232,11 @@ impl PathCheckSettings {
     }
 }
 
-impl VipSettings {
-    /// Whether a node with these `listeners` is full at a port that this VIP's clients may use.
-    pub(crate) fn has_full_port(&self, listeners: &BTreeMap<u16, ListenerState>) -> bool {
-        listeners.iter().any(|(port, state)| {
-            *state == ListenerState::Full && (self.has_service || self.local_ports.contains(port))
-        })
-    }
-}
-
 /// The ports at which `listeners` accept clients of `ip`.
 pub fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
     let has_ip = move |at: &&SocketAddr| {
-        at.ip() == ip || at.ip().is_unspecified() && at.is_ipv4() == ip.is_ipv4()
+        let exact = SocketAddr::new(ip, at.port());
+        [exact.ip(), wildcard(exact).ip()].contains(&at.ip())
     };
     listeners
         .iter()

@@ -34,6 +34,17 @@ pub(crate) struct OwnRole {
     pub(crate) has_forwarded_services: bool,
 }
 
+/// The combined results of this node's checks through one VIP, or through all VIPs of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct HoldResult {
+    pub(crate) hold: Holder,
+    pub(crate) verdict: Verdict,
+    /// A port answers.
+    pub(crate) has_open_port: bool,
+    /// A port answers, is full, has clients, or has no result yet.
+    pub(crate) may_serve: bool,
+}
+
 #[derive(Debug, Clone)]
 struct Entry {
     /// Identifies the check in the driver's results.
@@ -48,18 +59,18 @@ impl Entry {
     /// Stores a result, with regard to what the checked node reports about the port.
     fn record(&mut self, outcome: Outcome) {
         let is_own_address = matches!(self.check.path.way, Way::Node { .. });
-        self.outcome = Some(match (outcome, self.check.listener) {
-// A port that was closed before stays so. Otherwise a client who fills it would make this
-// node look better than the others.
-(Outcome::Fails(_), Some(ListenerState::Full)) if is_own_address && self.fails() => outcome,
-(Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full)) => Outcome::Full,
-(Outcome::Works, Some(ListenerState::Missing)) if is_own_address => Outcome::NoListener,
-// The refusal has passed the firewall.
-(Outcome::Fails(FailureKind::Refused), Some(ListenerState::OnlyAtVip))
-// The checks through the VIP report the faults of backends.
-| (Outcome::Lossy | Outcome::NoBackend, _) if is_own_address => Outcome::Works,
-_ => outcome,
-});
+        // A port that was closed before stays so. Otherwise a client who fills it would make this
+        // node look better than the others.
+        let stays_closed = is_own_address && self.fails();
+        self.outcome = Some(match (outcome, self.check.listener, is_own_address) {
+            (Outcome::Fails(_), Some(ListenerState::Full), _) if stays_closed => outcome,
+            (Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full), _) => Outcome::Full,
+            (Outcome::Works, Some(ListenerState::Missing), true) => Outcome::NoListener,
+            // A refusal has passed the firewall. The checks through the VIP report faults of backends.
+            (Outcome::Fails(FailureKind::Refused), Some(ListenerState::OnlyAtVip), true)
+            | (Outcome::Lossy | Outcome::NoBackend, _, true) => Outcome::Works,
+            _ => outcome,
+        });
     }
 
     fn fails(&self) -> bool {
@@ -88,8 +99,8 @@ pub struct Paths {
     checked_at: Time,
     /// [`Clients::total`] of the last report.
     total_clients: u64,
-    /// When a local program last began to listen at a port that had no listener.
-    pub(crate) listener_opened_at: Option<Time>,
+    /// When a client was last served at each address, while checks of this node fail.
+    served_at: BTreeMap<IpAddr, Time>,
     /// When the token bucket of [`BUSY_TIME`] will be empty.
     paid_until: Time,
 }
@@ -110,6 +121,13 @@ impl Paths {
                 return None;
             };
             let has_listener = entry.check.backends.is_empty()
+                && !matches!(
+                    path.way,
+                    Way::Node {
+                        is_only_at_vip: true,
+                        ..
+                    }
+                )
                 && entry.check.listener != Some(ListenerState::Missing);
             has_listener.then_some((path, are_clients_seen))
         })
@@ -135,6 +153,33 @@ impl Paths {
                 .is_some_and(|closed| closed.contains(&port))
     }
 
+    /// Whether checks through a VIP fail at one of this node's ports, and no client has arrived there.
+    pub(crate) fn fails_without_clients(&self, port: PortId) -> bool {
+        self.failing_ports.contains(&port) && !self.abilities.served_ports.contains(&port)
+    }
+
+    /// When this node was last seen to serve a client at one of these addresses.
+    pub(crate) fn last_served(&self, addresses: &[IpAddr]) -> Option<Time> {
+        addresses
+            .iter()
+            .filter_map(|ip| self.served_at.get(ip))
+            .max()
+            .copied()
+    }
+
+    /// The failing checks through VIPs of all nodes, each as the checked node and the port.
+    pub(crate) fn failed_checks<'a>(
+        &'a self,
+        members: &'a Members,
+        now: Time,
+    ) -> impl Iterator<Item = (MemberId, PortId)> {
+        let others = members
+            .responsive(now)
+            .map(|(_, member)| &member.advertisement().findings);
+        let all = others.chain([&self.findings]);
+        all.flat_map(|findings| &findings.failed_checks).copied()
+    }
+
     /// Whether the driver has to report the ports at which clients arrive. That is so while
     /// another node's path check of this node fails, and no real client has shown yet that the port
     /// works.
@@ -144,20 +189,8 @@ impl Paths {
 
     /// Whether the local program at this TCP port has bound a VIP, and not all addresses.
     pub fn listens_only_at_vip(&self, port: u16) -> bool {
-        self.host.listeners.get(&port) == Some(&ListenerState::OnlyAtVip)
-    }
-
-    /// Records the facts about this machine. Returns whether this node's advertisement changes.
-    pub(crate) fn record_host(&mut self, host: Host, now: Time) -> bool {
-        let before = std::mem::replace(&mut self.host, host);
-        let mut missing = before
-            .listeners
-            .iter()
-            .filter(|(_, state)| **state == ListenerState::Missing);
-        if missing.any(|(port, state)| self.host.listeners.get(port) != Some(state)) {
-            self.listener_opened_at = Some(now);
-        }
-        before.listeners != self.host.listeners
+        let mut states = self.host.listeners.0.iter();
+        states.any(|(at, state)| (at.port(), *state) == (port, ListenerState::OnlyAtVip))
     }
 
     /// Records the report about the clients. Returns whether this node's advertisement
@@ -174,17 +207,29 @@ impl Paths {
             .served_ports
             .extend(clients.served.intersection(&self.failing_ports));
         self.total_clients = clients.total;
+        if self.failing_ports.is_empty() {
+            self.served_at.clear();
+        }
+        for (ip, age) in &clients.last_served {
+            let at = self.served_at.entry(*ip).or_default();
+            *at = (now - *age).max(*at);
+        }
         self.abilities != before
     }
 
     /// Replaces the planned path checks. A check of a known path keeps its result. If the plan has
     /// changed, returns all checks by their numbers, for the driver.
-    pub(crate) fn replace_checks(&mut self, checks: Vec<Check>) -> Option<BTreeMap<u64, Check>> {
+    /// With `repeats_failed`, the checks that fail run again at once.
+    pub(crate) fn replace_checks(
+        &mut self,
+        checks: Vec<Check>,
+        repeats_failed: bool,
+    ) -> Option<BTreeMap<u64, Check>> {
         let mut before = std::mem::take(&mut self.entries);
         let last_number = self.last_number;
         for check in checks {
             let entry = match before.remove(&check.path) {
-                Some(entry) if entry.check == check => entry,
+                Some(entry) if entry.check == check && !(repeats_failed && entry.fails()) => entry,
                 known => {
                     self.last_number += 1;
                     let outcome = known.and_then(|entry| entry.outcome);
@@ -264,7 +309,6 @@ impl Paths {
         let own = &mut self.abilities;
         own.served_ports
             .retain(|port| self.failing_ports.contains(port));
-        own.default_routes = self.host.default_routes;
 
         let reports = findings()
             .flat_map(|findings| &findings.closed_ports)
@@ -310,7 +354,7 @@ impl Paths {
                 continue;
             };
             let is_own_address = path.needs_comparison();
-            if entry.fails() && !is_own_address && failed_checks.len() < MOST_FINDINGS {
+            if entry.fails() && !is_own_address {
                 failed_checks.push((member, path.port()));
             }
             // A routed VIP's ring uses a tunnel, which new clients don't need. So a failed check
@@ -321,19 +365,18 @@ impl Paths {
             {
                 let (outcomes, closed) = by_member.entry(member).or_default();
                 outcomes.push((path.address.ip(), entry.outcome));
-                if entry.fails()
-                    && (is_own_address || entry.blocked.is_none())
-                    && closed.len() < MOST_FINDINGS
-                {
+                if entry.fails() && (is_own_address || entry.blocked.is_none()) {
                     closed.insert(path.port());
                 }
             }
         }
+        failed_checks.truncate(MOST_FINDINGS);
         let closed_ports = by_member
             .into_iter()
             .filter_map(|(member, (outcomes, closed))| {
                 let is_complete = verdict(&outcomes)? != Verdict::Unknown
                     && outcomes.iter().all(|(_, outcome)| outcome.is_some());
+                let closed = closed.into_iter().take(MOST_FINDINGS).collect();
                 Some((member, is_complete.then_some(closed)))
             });
         Findings {
@@ -342,15 +385,25 @@ impl Paths {
         }
     }
 
-    /// The holder and the combined verdict of the path checks for each checked VIP. The VIPs of a
-    /// group share one verdict, under the id of their leader.
-    pub(crate) fn verdicts_on_holds(&self, own: OwnRole) -> BTreeMap<VipId, (Holder, Verdict)> {
+    /// The results for each checked VIP. The VIPs of a group share one, under the id of their leader.
+    pub(crate) fn results_of_holds(&self, own: OwnRole) -> BTreeMap<VipId, HoldResult> {
         let mut holds = BTreeMap::<_, (_, Vec<_>)>::new();
         for (path, entry) in self.valid_entries() {
             let Way::Vip { leader, holder, .. } = path.way else {
                 continue;
             };
-            let (_, outcomes) = holds.entry(leader).or_insert((holder, Vec::new()));
+            let empty = HoldResult {
+                hold: holder,
+                verdict: Verdict::Unknown,
+                has_open_port: false,
+                may_serve: false,
+            };
+            let (result, outcomes) = holds.entry(leader).or_insert((empty, Vec::new()));
+            result.has_open_port |= entry.outcome == Some(Outcome::Works);
+            result.may_serve |= !matches!(
+                entry.counted_outcome(),
+                Some(Outcome::Fails(_) | Outcome::NoBackend | Outcome::Impossible)
+            );
             let outcome = entry
                 .counted_outcome()
                 .filter(|outcome| *outcome != Outcome::Full);
@@ -364,7 +417,10 @@ impl Paths {
         }
         holds
             .into_iter()
-            .filter_map(|(vip, (holder, outcomes))| Some((vip, (holder, verdict(&outcomes)?))))
+            .filter_map(|(vip, (result, outcomes))| {
+                let verdict = verdict(&outcomes)?;
+                Some((vip, HoldResult { verdict, ..result }))
+            })
             .collect()
     }
 }

@@ -1,91 +1,112 @@
-//! This node as a candidate for one VIP: whether it is eligible, its priority, and whether it would
-//! replace a living holder.
+//! This node as a candidate for one VIP: whether it is eligible, its rank, and how the other nodes
+//! compare with it.
 
+use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::comparison::{COMPARISON_DELAY, ComparedAbilities, Measured};
-use super::failback::Damping;
+use super::back_off::BackOff;
+use super::comparison::Comparison;
+use super::faults::{SETTLING_TIME, VipTests};
+use super::neighbours::Neighbours;
 use super::path::PathPolicy;
-use super::priority::{Candidacy, Contribution};
-use super::reach::{Comparison, Reach};
+use super::priority::{
+    Candidacy, Contribution, base_of_destination, contribution, effective_priority,
+};
 use crate::election::{self, Own, Rank};
 use crate::event::Output;
 use crate::guard::count_recent;
-use crate::members::MemberState;
+use crate::members::{Advertising, Member};
 use crate::model::{
-    ADDRESS_OWNER, AdminState, Cause, Holder, LinkState, Mac, MemberId, Placement, Reason, Stamp,
-    Time, Tracked, VipId, VipSettings, VipState, Weight, hash,
+    ADDRESS_OWNER, AdminState, Cause, Fitness, LinkState, Mac, MemberId, Placement, Reason, Stamp,
+    Test, Time, Tracked, VipId, VipSettings, VipState, hash,
 };
-use crate::node::Context;
-use crate::services::Services;
+use crate::node::{Context, Sample};
+use crate::services::Service;
 
-/// The priority of a node that can have only the IPv4 or only the IPv6 addresses of a VIP.
-const LOWEST_PRIORITY: u8 = 1;
 /// How long a node isn't eligible after the kernel has refused the address, or another program has
 /// removed it repeatedly.
 const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// A node that has just become a candidate doesn't preempt while it is worse than another, for
-/// example because its backends are not up yet. That extra restriction lasts this long at most.
-const RETURN_TIME: Duration = Duration::from_secs(10);
 /// If another program removes the address `MAX_REMOVALS` times within `REMOVAL_PERIOD`, it will do
 /// so again, so this node goes into hold-down.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 
-/// An advertisement has seven bits for the number of failed checks.
-const MAX_FAILED_CHECKS: usize = 127;
-
 /// This node as a candidate for one VIP.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub(crate) settings: VipSettings,
+    pub(crate) tests: Arc<VipTests>,
 
     // The following fields are derived by `update`.
     /// Why this node isn't eligible; `None` if it is.
     pub(crate) ineligibility: Option<Cause>,
     /// The effective priority, and whether everything tracked with weight 0 is healthy.
     pub(crate) candidacy: Candidacy,
-    /// Another node's effective priority has to be higher than this to get the VIP from this node.
-    pub(super) priority_to_exceed: u8,
-    /// Why this node doesn't replace a living holder of lower priority; `None` if it does.
-    pub(crate) no_preempt_reason: Option<Reason>,
-    /// Why this node serves clients worse than another candidate at this moment. That has its full
-    /// effect only after it has lasted; see `comparison`.
-    current_disadvantage: Option<Reason>,
-    /// Whether this node has been worse than another for long enough to yield.
-    comparison: Comparison,
-    /// An operator's move doesn't count now, because its destination has a fault.
-    is_move_suspended: bool,
+    pub(crate) fitness: Fitness,
+    pub(crate) disadvantage: Disadvantage,
+    /// While this node holds the VIP: how each candidate compares with it.
+    pub(super) standings: BTreeMap<MemberId, Standing>,
     /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
-    /// The highest effective priority during the current hold.
-    peak_priority: u8,
 
     // The following fields are recorded facts.
     /// The state of the VIP's interface; `None` until the guard has reported it.
     pub(crate) link: Option<LinkState>,
+    /// When the link has returned, which proves nothing about the backends yet.
+    pub(crate) link_returned_at: Option<Time>,
     /// The MAC address of the VIP's interface.
     pub(crate) mac: Mac,
     /// Whether a gateway on the VIP's interface answers; `None` if it has none.
     pub(crate) reaches_gateway: Option<bool>,
-    pub(crate) reach: Reach,
+    pub(crate) neighbours: Neighbours,
     pub(crate) path: PathPolicy,
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
-    pub(crate) moved_to: Option<MemberId>,
-    /// The stamp of the operator's latest move.
-    pub(crate) move_stamp: Option<Stamp>,
-    /// Since when this node has been eligible and in contact with the holder. `preempt_delay`
-    /// counts from this time.
-    pub(crate) since: Time,
+    pub(super) moved_to: Option<MemberId>,
+    /// The stamp of the operator's latest `move`.
+    move_stamp: Option<Stamp>,
+    /// That command isn't carried out yet.
+    pub(super) is_ordered: bool,
     /// The hold-down: until when this node isn't eligible because it could not keep the addresses,
     /// and the cause.
     hold_down: Option<(Time, Cause)>,
     /// When other programs lately removed the address from this node.
     removals: Vec<Time>,
-    pub(crate) damping: Damping,
+    pub(super) back_off: BackOff,
+}
+
+/// What speaks against this node in the comparisons with all other eligible ones.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Disadvantage {
+    /// The tests that are proven to fail here and to pass on another node.
+    pub(crate) tests: Vec<Test>,
+    /// Another node is proven to have fewer faults.
+    pub(crate) has_more_faults: bool,
+    /// Another node advertises fewer faults.
+    pub(crate) may_have_more_faults: bool,
+    awaits_proof: bool,
+}
+
+/// A candidate's place in the order beside the holder, and since when it has had that place.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Standing {
+    pub(super) lead: Lead,
+    pub(super) since: Time,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Lead {
+    Behind,
+    /// Only the holder's advantage in a tie separates the two nodes.
+    Equal,
+    Ahead,
+    /// The candidate is ahead, and passes a test that the holder fails. This has the cause for the
+    /// hand-over if the candidate has fewer faults.
+    Escape(Option<Cause>),
 }
 
 /// The state of a VIP's group on this node. A VIP without a group has the default.
@@ -95,6 +116,8 @@ pub(super) struct Group {
     pub(super) has_ineligible_vip: bool,
     /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
+    /// This node has a mark for the group that none of its failed tests explains.
+    pub(super) has_hidden_fault: bool,
     /// The node that holds the group's first VIP, its leader.
     pub(super) holder: Option<MemberId>,
 }
@@ -106,286 +129,336 @@ pub(crate) struct SavedCandidate {
     link: Option<LinkState>,
     mac: Mac,
     reaches_gateway: Option<bool>,
-    reach: Reach,
+    neighbours: Neighbours,
     path: PathPolicy,
-    since: Time,
-    peak_priority: u8,
-    damping: Damping,
+    standings: BTreeMap<MemberId, Standing>,
+    is_ordered: bool,
+    hold_down: Option<(Time, Cause)>,
+    back_off: BackOff,
 }
 
 impl Candidate {
     pub(crate) fn new(settings: VipSettings) -> Self {
         Self {
             settings,
+            tests: Arc::default(),
             ineligibility: Some(Cause::Ineligible),
-            candidacy: Candidacy {
-                effective_priority: LOWEST_PRIORITY,
-                eligible: false,
-            },
-            priority_to_exceed: 0,
-            no_preempt_reason: None,
-            current_disadvantage: None,
-            comparison: Comparison::default(),
-            is_move_suspended: false,
+            candidacy: Candidacy::new(1, [Contribution::Ineligible]),
+            fitness: Fitness::default(),
+            disadvantage: Disadvantage::default(),
+            standings: BTreeMap::new(),
             has_had_holder: false,
-            peak_priority: 0,
             link: None,
+            link_returned_at: None,
             mac: Mac::default(),
             // Until the guard has measured the gateway, count it as silent, so that this node
-            // doesn't preempt a holder whose gateway answers. `None` would mean that there is no
-            // gateway.
+            // doesn't preempt a holder whose gateway answers.
             reaches_gateway: Some(false),
-            reach: Reach::default(),
+            neighbours: Neighbours::default(),
             path: PathPolicy::default(),
             group: Group::default(),
             moved_to: None,
             move_stamp: None,
-            since: Time::ZERO,
+            is_ordered: false,
             hold_down: None,
             removals: Vec::new(),
-            damping: Damping::default(),
+            back_off: BackOff::default(),
         }
     }
 
-    /// Applies a new configuration.
+    /// Applies a new configuration. [`set_tests`](Self::set_tests) has to follow.
     pub(crate) fn reload(&mut self, settings: VipSettings) {
         self.settings = settings;
         self.group = Group::default();
-        self.path.resolve();
+    }
+
+    pub(crate) fn set_tests(&mut self, tests: Arc<VipTests>) {
+        self.path.reload(&tests);
+        self.tests = tests;
     }
 
     pub(crate) fn save(&self) -> SavedCandidate {
-        let Self {
-            link,
-            mac,
-            reaches_gateway,
-            reach,
-            path,
-            since,
-            peak_priority,
-            damping,
-            ..
-        } = self.clone();
         SavedCandidate {
-            link,
-            mac,
-            reaches_gateway,
-            reach,
-            path,
-            since,
-            peak_priority,
-            damping,
+            link: self.link,
+            mac: self.mac,
+            reaches_gateway: self.reaches_gateway,
+            neighbours: self.neighbours.clone(),
+            path: self.path.clone(),
+            standings: self.standings.clone(),
+            is_ordered: self.is_ordered,
+            hold_down: self.hold_down,
+            back_off: self.back_off.clone(),
         }
     }
 
     pub(crate) fn restore(&mut self, saved: SavedCandidate) {
-        let SavedCandidate {
-            link,
-            mac,
-            reaches_gateway,
-            reach,
-            path,
-            since,
-            peak_priority,
-            damping,
-        } = saved;
-        *self = Self {
-            peak_priority,
-            link,
-            mac,
-            reaches_gateway,
-            reach,
-            path,
-            since,
-            damping,
-            ..self.clone()
-        };
+        self.link = saved.link;
+        self.mac = saved.mac;
+        self.reaches_gateway = saved.reaches_gateway;
+        self.neighbours = saved.neighbours;
+        self.path = saved.path;
+        self.standings = saved.standings;
+        self.is_ordered = saved.is_ordered;
+        self.hold_down = saved.hold_down;
+        self.back_off = saved.back_off;
     }
 
-    /// Derives this node's eligibility and priority, and whether it preempts. `term` is that of
-    /// this node's hold, if it has one. Returns an order for the guard, if there is one.
+    /// Records the destination of the `move` that is in force, and the stamp of the latest one.
+    pub(crate) fn record_move(&mut self, to: Option<MemberId>, stamp: Option<Stamp>, me: MemberId) {
+        let is_new = std::mem::replace(&mut self.move_stamp, stamp) < stamp;
+        self.moved_to = to;
+        self.is_ordered |= is_new;
+        if is_new && to == Some(me) {
+            self.path.clear_marks();
+        }
+    }
+
+    /// This node's results of the VIP's tests that have no separate runs. `term` is that of this
+    /// node's hold, if it has one.
+    pub(crate) fn measure(&mut self, term: Option<u32>, context: &Context<'_>) -> Vec<Sample> {
+        let vip = &self.settings;
+        let mut samples = if self.follows_leader() {
+            self.path = PathPolicy::default();
+            Vec::new()
+        } else {
+            self.path.measure(vip, &self.tests, term, context)
+        };
+        let mut add = |test, passes| samples.push(Sample::continuous(test, passes, SETTLING_TIME));
+        add(Test::Gateway(vip.id), self.reaches_gateway);
+        for ip in &vip.addresses {
+            let is_missing = context.node.paths.host.without_default_route.contains(ip);
+            add(Test::DefaultRoute(*ip), Some(!is_missing));
+        }
+        samples
+    }
+
+    /// Derives this node's eligibility and rank, and compares it with the others. Returns an order
+    /// for the guard, if there is one.
     pub(crate) fn update(
         &mut self,
         state: VipState,
-        term: Option<u32>,
+        is_holding: bool,
         context: &Context<'_>,
     ) -> Option<Output> {
-        let Context { now, members, .. } = *context;
-        let holder = election::holder(members, self.settings.id, now);
-        match (state, holder) {
-            (VipState::Initialize, _) => {
-                self.since = now;
-                self.has_had_holder = false;
-            }
-            (VipState::Backup, None) => {}
-            (VipState::Backup, Some((holder, ..))) => {
-                self.has_had_holder = true;
-                self.damping.record_holder(holder, now);
-            }
-            (VipState::Active, _) => {
-                self.has_had_holder = true;
-                self.damping.retain(|id| {
-                    members
-                        .get(id)
-                        .is_some_and(|member| member.state(now) != MemberState::Left)
-                });
-            }
-        }
-        let order = self.reach.update(&self.settings, context);
-        let holder_now = holder.map(|(member, _, vip)| Holder {
-            member,
-            term: vip.term,
-        });
-        self.compare(state, context);
-        self.path.update(
-            self.settings.id,
-            term,
-            holder_now,
-            self.current_disadvantage.is_some(),
-            context,
-        );
-        self.update_priority(term.is_some(), context);
-        self.peak_priority = self.peak_priority.max(self.priority());
-        self.update_eligibility(term.is_some(), context);
-        self.is_move_suspended = self
-            .moved_to
-            .is_some_and(|destination| self.is_move_suspended(destination, context));
-        self.no_preempt_reason = match state {
-            VipState::Active if self.priority() == ADDRESS_OWNER => None,
-            VipState::Active => self.no_preempt_reason_in_conflict(context),
-            VipState::Initialize | VipState::Backup => {
-                self.no_preempt_reason(holder.map(|(id, ..)| id), context)
-            }
+        let other_holder = election::holder(context.members, self.settings.id, context.now);
+        let holder = match state {
+            VipState::Active => Some(context.me),
+            VipState::Initialize | VipState::Backup => other_holder.map(|(id, ..)| id),
+        };
+        self.has_had_holder |= holder.is_some();
+        self.has_had_holder &= state != VipState::Initialize;
+        self.update_back_off(holder, context);
+        let order = self.neighbours.update(&self.settings, context);
+        self.update_disadvantage(context);
+        self.update_fitness(state, other_holder, context);
+        self.update_candidacy(is_holding, context);
+        self.update_eligibility(is_holding, context);
+        self.update_standings(is_holding, context);
+        let mut leads = self.standings.values().map(|standing| standing.lead);
+        self.is_ordered &= match self.moved_to {
+            Some(destination) => holder != Some(destination),
+            None => leads.any(|lead| lead == Lead::Ahead),
         };
         order
     }
 
-    pub(super) fn measured<'a>(&self, context: &Context<'a>) -> Measured<'a> {
-        let node = context.node;
-        Measured {
-            abilities: &node.paths.abilities,
-            usable_services: node.services.count_usable(),
-            reaches_gateway: self.reaches_gateway,
-            failed_checks: self.count_failed_checks(context),
+    fn update_back_off(&mut self, holder: Option<MemberId>, context: &Context<'_>) {
+        let Context { now, members, .. } = *context;
+        if let Some(holder) = holder {
+            self.back_off.record_holder(holder, self.is_ordered, now);
         }
+        // An operator at work isn't a fault.
+        let is_in_service = |id| {
+            let vip = members.advertised(id, self.settings.id);
+            let cause = vip.and_then(|vip| vip.ineligibility);
+            !matches!(cause, Some(Cause::Drain | Cause::Shutdown))
+        };
+        self.back_off.retain(is_in_service, now);
     }
 
-    /// See [`VipAdvertisement::failed_checks`](crate::VipAdvertisement::failed_checks). A check without
-    /// a result counts, so that a starting node gets no clients before its program runs.
-    pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
-        let vip = &self.settings;
-        let failed = vip.track.iter().filter(|(tracked, weight)| {
-            let Tracked::Check(check) = tracked else {
-                return false;
-            };
-            let result = context.node.services.result(*tracked);
-            // A move outranks the weights, so each check has to count here instead. A file whose
-            // number raises the priority is no fault.
-            let raises_priority = matches!(weight.apply(result), Contribution::Points(1..));
-            let counts = vip.spreads_local_ports()
-                || vip.program_checks.contains(check)
-                || self.moved_to.is_some() && !raises_priority;
-            counts && result.verdict.is_up() != Some(!weight.reverse)
-        });
-        failed.take(MAX_FAILED_CHECKS).count() as u8
+    pub(super) fn compare(&self, member: &Member, context: &Context<'_>) -> Comparison {
+        Comparison::new(&self.settings, &self.tests, member, context)
     }
 
-    /// Whether an operator's move doesn't count now, because its destination has a fault that would
-    /// end any other hold. The destination decides that, and then no longer advertises the pin.
-    fn is_move_suspended(&self, destination: MemberId, context: &Context<'_>) -> bool {
-        if destination == context.me {
-            return self.path.has_failed_during(self.move_stamp)
-                || self.lasting_disadvantage().is_some()
-                || self.reach.has_lost_backends_alone()
-                || self.has_more_failed_checks(context);
+    fn update_disadvantage(&mut self, context: &Context<'_>) {
+        let mut found = Disadvantage::default();
+        for (_, member, _) in context.members.eligible(self.settings.id, context.now) {
+            let comparison = self.compare(member, context);
+            found.has_more_faults |= comparison.has_more_faults();
+            found.may_have_more_faults |= context.node.has_same_file(member)
+                && comparison.own.faults > comparison.theirs.faults;
+            found.awaits_proof |= comparison.awaits_proof;
+            found.tests.extend(comparison.proven_faults);
+            found.tests.extend(comparison.proven_checks);
         }
-        // Without a fault, a missing pin only means that the move hasn't reached the destination yet.
-        let advertised = context.members.advertised(destination, self.settings.id);
-        advertised.is_some_and(|vip| {
-            let has_fault = vip.path_failure.is_some()
-                || vip.is_worse
-                || vip.backends_reached_ago.is_none()
-                || vip.failed_checks > 0;
-            has_fault && !vip.pinned
-        })
+        found.tests.sort_unstable_by_key(|test| test.id());
+        found.tests.dedup();
+        self.disadvantage = found;
     }
 
-    /// Whether more tracked checks fail on this node than on another eligible one.
-    fn has_more_failed_checks(&self, context: &Context<'_>) -> bool {
-        let failed_here = self.count_failed_checks(context);
-        let mut others = context.members.advertising(self.settings.id);
-        others.any(|(_, member, vip)| {
-            vip.state != VipState::Initialize
-                && member.is_responsive(context.now)
-                && vip.failed_checks < failed_here
-        })
-    }
-
-    fn compare(&mut self, state: VipState, context: &Context<'_>) {
-        let is_all_active = self.settings.is_all_active;
+    fn update_fitness(
+        &mut self,
+        state: VipState,
+        other_holder: Option<Advertising<'_>>,
+        context: &Context<'_>,
+    ) {
+        let Context { now, node, .. } = *context;
         let is_holder = state == VipState::Active;
-        let awaits_recovery = self.moved_to == Some(context.me) || self.path.failure.is_some();
-        let counts = ComparedAbilities {
-            ports: is_all_active || !is_holder || self.path.fails_since.is_some(),
-            backends: is_all_active || !is_holder && awaits_recovery,
+        let comparison = other_holder.map(|(_, member, _)| self.compare(member, context));
+        let comparison = comparison.unwrap_or_default();
+        // Such a fault can be why the path checks have failed, and its end can be measured.
+        let explains_mark = |test: &Test| !matches!(test, Test::Port(..) | Test::Listener(_));
+        if comparison.proven_faults.iter().any(explains_mark) {
+            self.path.clear_marks();
+        }
+        let faults = self.tests.failing_anywhere(context).filter(|(id, test)| {
+            let own = node.results.get(*id, now);
+            // A new guard reports each gateway as silent until it has answered.
+            let is_certain = own.confirmed_at.is_some() || !matches!(test, Test::Gateway(_));
+            own.fails() && is_certain
+        });
+        let has_hidden_fault =
+            self.group.has_hidden_fault || self.path.has_hidden_fault(&self.tests, context);
+        let points = self.contributions(context).map(|(_, part)| part.points());
+        let holder = other_holder.map(|(id, ..)| id);
+        let policy = self.settings.preempt_policy;
+        self.fitness = Fitness {
+            faults: faults.take(u8::MAX.into()).count() as u8,
+            has_hidden_fault: has_hidden_fault && !is_holder,
+            has_extra_fault: comparison.own.faults > 0,
+            has_extra_failed_check: comparison.own.has_failed_check,
+            base_priority: self.settings.base_priority,
+            points: points.sum(),
+            is_destination: self.moved_to == Some(context.me),
+            is_partial: self.link == Some(LinkState::Partial) || self.group.is_partial,
+            preempts: self.preempts(is_holder, context),
+            preempt_delay: policy.preempt_delay,
+            not_ready: holder.and_then(|holder| self.not_ready_reason(holder, context)),
         };
-        self.current_disadvantage = match state {
-            VipState::Initialize => None,
-            VipState::Backup | VipState::Active => {
-                self.measured(context)
-                    .disadvantage(&self.settings, counts, context)
-            }
-        };
-        let needs_time =
-            self.current_disadvantage.is_some() && !self.reach.has_lost_backends_alone();
-        let delay = if needs_time {
-            COMPARISON_DELAY
-        } else {
-            Duration::ZERO
-        };
-        self.comparison
-            .update(self.current_disadvantage.is_some(), delay, context.now);
     }
 
-    /// Why this node serves clients worse than another candidate, once that has lasted long enough
-    /// to count; `None` otherwise.
-    pub(crate) fn lasting_disadvantage(&self) -> Option<Reason> {
-        self.current_disadvantage.filter(|_| self.comparison.yields)
-    }
-
-    /// Why this node must not take on more clients, by preemption or by a new share: it is worse
-    /// than another at this moment, or its ports are not checked yet.
-    pub(crate) fn possible_disadvantage(&self, context: &Context<'_>) -> Option<Reason> {
-        self.current_disadvantage.or(context
-            .node
-            .paths
-            .abilities
-            .awaits_check
-            .then_some(Reason::PortUnchecked))
-    }
-
-    fn update_priority(&mut self, is_holding: bool, context: &Context<'_>) {
+    fn contributions<'a>(
+        &'a self,
+        context: &Context<'a>,
+    ) -> impl Iterator<Item = (Tracked, Contribution)> + use<'a> {
         let services = &context.node.services;
-        let base_priority = self.settings.base_priority;
-        let measured = Candidacy::new(base_priority, self.contributions(services, false));
-        // A holder that has lost its backends counts them as healthy until it knows that another
-        // node still reaches them. A fault that all nodes share must not move the VIP.
-        let defended = if is_holding && self.reach.is_loss_undecided(context.now) {
-            Candidacy::new(base_priority, self.contributions(services, true))
-        } else {
-            measured
+        let track = self.settings.track.iter();
+        track.map(|&(tracked, weight)| (tracked, contribution(tracked, weight, services)))
+    }
+
+    /// This node's priority with some more points.
+    fn priority_with(&self, points: i32, context: &Context<'_>) -> u8 {
+        let vip = &self.settings;
+        let mut base = vip.base_priority;
+        if self.fitness.is_destination {
+            let others = context.members.advertising(vip.id);
+            let bases = others.map(|(.., vip)| vip.fitness.base_priority);
+            base = base_of_destination(base, bases.chain([vip.highest_priority]));
+        }
+        effective_priority(base, self.fitness.points + points)
+    }
+
+    fn update_candidacy(&mut self, is_holding: bool, context: &Context<'_>) {
+        let is_met = |(tracked, contribution)| {
+            contribution != Contribution::Ineligible
+                || is_holding && self.is_loss_undecided(tracked, context)
         };
-        let limit = match self.reach.better_priority {
-            _ if self.link == Some(LinkState::Partial) || self.group.is_partial => LOWEST_PRIORITY,
-            // A node that reaches fewer backends than another candidate ranks below it.
-            Some(theirs) => theirs.saturating_sub(1).max(LOWEST_PRIORITY),
-            None => ADDRESS_OWNER,
-        };
+        let eligible = self.contributions(context).all(is_met);
         self.candidacy = Candidacy {
-            effective_priority: measured.effective_priority.min(limit),
-            eligible: defended.eligible,
+            effective_priority: self.priority_with(0, context),
+            eligible,
         };
-        self.priority_to_exceed = defended.effective_priority.min(limit);
+    }
+
+    /// Whether this holder can't tell yet if the other nodes have lost a service's backends, too.
+    /// It stays eligible meanwhile, because one failed connection of a client can be all that has
+    /// happened.
+    fn is_loss_undecided(&self, tracked: Tracked, context: &Context<'_>) -> bool {
+        let Context {
+            now, members, node, ..
+        } = *context;
+        let test = Test::from(tracked);
+        let own = node.results.get(test.id(), now);
+        let is_new = now < own.since + self.time_to_notice(context);
+        let mut candidates = members.candidates(self.settings.id, now);
+        matches!(tracked, Tracked::Service(_))
+            && !self.disadvantage.tests.contains(&test)
+            && (is_new || candidates.any(|(_, member, _)| node.has_same_file(member)))
+    }
+
+    /// How much later than another node this one can notice a change of the tracked backends.
+    fn time_to_notice(&self, context: &Context<'_>) -> Duration {
+        let services = context.node.services.tracked_by(&self.settings);
+        services
+            .map(Service::time_to_notice)
+            .max()
+            .unwrap_or_default()
+    }
+
+    fn update_standings(&mut self, is_holding: bool, context: &Context<'_>) {
+        let Context { now, members, .. } = *context;
+        let before = std::mem::take(&mut self.standings);
+        if !is_holding {
+            return;
+        }
+        for other @ (id, ..) in members.eligible(self.settings.id, now) {
+            let lead = self.lead_of(&other, context);
+            let unchanged = before.get(&id).filter(|standing| standing.lead == lead);
+            let since = unchanged.map_or(now, |standing| standing.since);
+            self.standings.insert(id, Standing { lead, since });
+        }
+    }
+
+    /// Orders a candidate and this holder by their ranks, without the faults that they share, and
+    /// without this holder's failures that lack a proof.
+    fn lead_of(&self, other @ (_, member, vip): &Advertising<'_>, context: &Context<'_>) -> Lead {
+        let comparison = self.compare(member, context);
+        let own = Rank {
+            faults: Reverse(u8::try_from(comparison.proven_faults.len()).unwrap_or(u8::MAX)),
+            effective_priority: self.priority_with(comparison.unproven_points, context),
+            ..self.rank(context)
+        };
+        let hidden_faults = vip.fitness.has_hidden_fault.into();
+        let theirs = Rank {
+            faults: Reverse(comparison.theirs.faults.saturating_add(hidden_faults)),
+            ..Rank::of(other)
+        };
+        let theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
+        let fault = comparison.proven_faults.first();
+        let failed_test = fault.or(comparison.proven_checks.first());
+        match (theirs.compare_merit(own), failed_test) {
+            (Ordering::Less, _) => Lead::Behind,
+            (Ordering::Equal, _) => Lead::Equal,
+            (Ordering::Greater, None) => Lead::Ahead,
+            (Ordering::Greater, Some(test)) => {
+                Lead::Escape((theirs.faults > own.faults).then(|| test.cause()))
+            }
+        }
+    }
+
+    /// Whether the holder or a backup should have a listener at this port of the VIP's group. Only
+    /// the leader knows that.
+    pub(crate) fn expects_listener(&self, port: u16, is_holder: bool) -> bool {
+        let ports = self.tests.ports.iter();
+        let mut local = ports.filter(|known| (known.service, known.address.port()) == (None, port));
+        let on_backup = |address| {
+            self.path
+                .expects_listener(address, &self.settings, &self.tests)
+        };
+        !self.follows_leader() && local.any(|port| is_holder || on_backup(port.address))
+    }
+
+    /// How many tracked checks don't pass, if that decides about this node's share. A check without a
+    /// result counts, so that a starting node gets no clients before its program runs.
+    pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
+        if !self.settings.spreads_local_ports() {
+            return 0;
+        }
+        let failed = self.settings.track.iter().filter(|(tracked, weight)| {
+            let result = context.node.services.result(*tracked);
+            matches!(tracked, Tracked::Check(_)) && weight.is_failure(result)
+        });
+        failed.take(u8::MAX.into()).count() as u8
     }
 
     /// Derives why this node isn't eligible, if it isn't. It uses the results of tracked services
@@ -418,7 +491,7 @@ impl Candidate {
             // This node can have only some of the addresses, and another node can have all. If none
             // could, it would stay eligible, because some are better than none.
             Some(Cause::AddressRefused)
-        } else if self.reach.misses_clients() {
+        } else if self.neighbours.misses_clients() {
             Some(Cause::ClientsUnreachable)
         } else {
             // The remaining reasons: the node is starting, doesn't listen, is checking its backends
@@ -427,82 +500,53 @@ impl Candidate {
         }
     }
 
-    /// Whether another eligible node can have all addresses of the VIP. Nodes that can have only
-    /// some advertise the lowest priority.
+    /// Whether another eligible node can have all addresses of the VIP.
     fn can_another_have_all(&self, context: &Context<'_>) -> bool {
-        context
-            .members
-            .advertising(self.settings.id)
-            .any(|(_, member, vip)| {
-                member.is_responsive(context.now)
-                    && vip.state != VipState::Initialize
-                    && vip.effective_priority > LOWEST_PRIORITY
-            })
+        let mut others = context.members.eligible(self.settings.id, context.now);
+        others.any(|(_, member, vip)| member.is_responsive(context.now) && !vip.fitness.is_partial)
     }
 
-    /// Why this backup doesn't preempt a living holder of lower priority; `None` if it does.
-    fn no_preempt_reason(&self, holder: Option<MemberId>, context: &Context<'_>) -> Option<Reason> {
-        let Context { now, node, .. } = *context;
-        let VipSettings {
-            preempt_policy,
-            track,
-            ..
-        } = &self.settings;
-        // A node that has just returned is compared by its backends, too. They may need several
-        // checks to rise, and it must not take the VIP from a holder that has them.
-        let on_return = || {
-            self.measured(context)
-                .disadvantage(&self.settings, ComparedAbilities::ALL, context)
-        };
-        let on_return = (now.since(self.since) < RETURN_TIME)
-            .then(on_return)
-            .flatten();
-        if self.priority() == ADDRESS_OWNER {
-            // An address owner preempts regardless of the options (RFC 9568 section 6.1). It waits
-            // only after its return, because it would close clients until its backends are up.
-            on_return
-        } else if !preempt_policy.preempt {
-            Some(Reason::NoPreempt)
-        } else if self.path.failure.is_some() && !self.path.may_hand_over(now) {
-            Some(Reason::PathFailed)
-        } else if now.since(self.since) < preempt_policy.preempt_delay {
-            Some(Reason::PreemptDelay)
-        } else if self.reach.is_unsteady(now) {
+    /// Whether this node may be losing the VIP's network, or has only just got it back.
+    fn is_unsteady(&self, context: &Context<'_>) -> bool {
+        let is_recent = |at| context.now < at + self.time_to_notice(context);
+        self.neighbours.is_unsteady() || self.link_returned_at.is_some_and(is_recent)
+    }
+
+    /// Why this backup's rank may still turn out to be worse than it looks.
+    fn not_ready_reason(&self, holder: MemberId, context: &Context<'_>) -> Option<Reason> {
+        let node = context.node;
+        let mut track = self.settings.track.iter();
+        if self.is_unsteady(context) {
             Some(Reason::Recovering)
-        } else if let Some(reason) = on_return.or(self.possible_disadvantage(context)) {
-            Some(reason)
-        } else if holder.is_some_and(|id| node.services.has_unconfirmed_verdict(id)) {
-            // Don't preempt on a verdict that differs from the holder's and isn't confirmed yet. A
-            // node that starts takes its first result as the verdict, so a former primary database
+        } else if node.paths.abilities.awaits_check && !self.tests.ports.is_empty() {
+            Some(Reason::PortUnchecked)
+        } else if track.any(|(tracked, _)| node.services.awaits_first_result(*tracked)) {
+            Some(Reason::TrackUnchecked)
+        } else {
+            // A node that starts takes its first result as the verdict, so a former primary database
             // would skip `rise`. And on a node that was cut off, a backup can be up again before
             // the primary is.
-            Some(Reason::BackendsUnconfirmed)
-        } else {
-            track
-                .iter()
-                .any(|(tracked, _)| node.services.awaits_first_result(*tracked))
-                .then_some(Reason::TrackUnchecked)
+            let is_unconfirmed = node.services.has_unconfirmed_verdict(holder);
+            is_unconfirmed.then_some(Reason::BackendsUnconfirmed)
         }
     }
 
-    /// Why this holder, in a split brain, would leave the VIP to a holder of lower priority whose
-    /// hold is older (R9 of `PROTOCOL.md`).
+    /// Whether this node takes the VIP from a holder for its priority alone. An address owner does
+    /// regardless of the options (RFC 9568 section 6.1).
     ///
-    /// The two holders decide by advertisements from before their contact. So this must not depend
-    /// on the other one.
-    fn no_preempt_reason_in_conflict(&self, context: &Context<'_>) -> Option<Reason> {
+    /// For a holder this decides a split brain (R9 of `PROTOCOL.md`). The two holders use
+    /// advertisements from before their contact, so it must not depend on the other one.
+    fn preempts(&self, is_holder: bool, context: &Context<'_>) -> bool {
         let policy = &self.settings.preempt_policy;
-        if self.pinned_to() == Some(context.me) {
-            None
-        } else if !policy.preempt {
-            Some(Reason::NoPreempt)
-        } else if !policy.preempt_delay.is_zero() {
-            Some(Reason::PreemptDelay)
-        } else {
-            let has_failed_backend = || context.node.services.has_failed_backend();
-            (self.reach.is_unsteady(context.now) || has_failed_backend())
-                .then_some(Reason::Recovering)
-        }
+        let is_chosen = [self.moved_to, self.pinned_to()].contains(&Some(context.me));
+        let would_wait = || {
+            !policy.preempt_delay.is_zero()
+                || self.is_unsteady(context)
+                || context.node.services.has_failed_backend()
+        };
+        is_chosen
+            || self.settings.base_priority == ADDRESS_OWNER
+            || policy.preempt && !(is_holder && would_wait())
     }
 
     /// What the election needs to know of this node.
@@ -512,7 +556,7 @@ impl Candidate {
             ineligibility: self.ineligibility,
             wants_vip: context.node.guard_runs && !self.waits_for_starting_node(rank, context),
             rank,
-            preempts: self.no_preempt_reason.is_none(),
+            preempts: self.fitness.preempts,
             mac: self.mac,
             probe_method: self.settings.probe_method,
         }
@@ -525,8 +569,10 @@ impl Candidate {
         };
         Rank {
             is_pinned: self.pinned_to() == Some(context.me),
-            is_fit: self.path.failure.is_none() && self.lasting_disadvantage().is_none(),
+            is_owner: self.priority() == ADDRESS_OWNER,
+            faults: Reverse(self.fitness.all_faults()),
             effective_priority: self.priority(),
+            is_destination: self.fitness.is_destination,
             position,
             address: context.node.settings.address,
         }
@@ -542,69 +588,97 @@ impl Candidate {
             members,
             node,
         } = *context;
+        // A starting node has not measured its faults yet.
+        let faults = rank.faults;
+        let is_better = |other| {
+            Rank {
+                faults,
+                ..Rank::of(&other)
+            } > rank
+        };
         !self.has_had_holder
             && node.readiness.has_just_started(now)
-            && (members
-                .starting(self.settings.id, now)
-                .any(|other| Rank::of(&other) > rank)
+            && (members.starting(self.settings.id, now).any(is_better)
                 || members.has_unseen_node(me))
     }
 
-    /// What each tracked service and check contributes to the priority. With
-    /// `ignore_lost_backends`, services count as healthy.
-    fn contributions(
-        &self,
-        services: &Services,
-        ignore_lost_backends: bool,
-    ) -> impl Iterator<Item = Contribution> {
-        self.settings
-            .track
-            .iter()
-            .map(move |(tracked, weight)| match tracked {
-                Tracked::Service(_) if ignore_lost_backends => weight.contribution(Some(true)),
-                _ => contribution(*tracked, *weight, services),
-            })
-    }
-
     pub(crate) fn begin_hold(&mut self) {
-        self.peak_priority = self.priority();
+        self.standings.clear();
         self.path.begin_hold();
     }
 
     /// Records that this holder hands the VIP to a node.
-    pub(crate) fn record_hand_over(&mut self, to: MemberId, cause: Cause, context: &Context<'_>) {
-        let theirs = context
-            .members
-            .advertised(to, self.settings.id)
-            .map_or(0, |vip| vip.effective_priority);
-        match cause {
-            Cause::PathFailed => {
-                let is_worse = self.current_disadvantage.is_some();
-                self.path
-                    .record_hand_over(is_worse, self.move_stamp, context.now);
-                // The successor would wait for a node that still advertises the pin.
-                self.is_move_suspended |= self.moved_to == Some(context.me);
+    pub(crate) fn record_hand_over(&mut self, to: MemberId, context: &Context<'_>) {
+        self.back_off.record_hand_over(to, context.now);
+        for test in &self.disadvantage.tests {
+            if let Test::Listener(address) = test {
+                self.path.mark_listener(*address);
             }
-            Cause::Priority if self.is_failback(theirs) => {
-                self.damping.record_hand_over(to, context.now);
-            }
-            _ => {}
         }
     }
 
-    /// Whether a hand-over to a node with this priority is a failback: the other node has
-    /// recovered, rather than this holder's own priority having dropped.
-    pub(super) fn is_failback(&self, priority: u8) -> bool {
-        self.priority_to_exceed >= self.peak_priority.min(priority)
+    /// Whether an operator has just ordered a move to a node, or the return to the best one.
+    pub(super) fn is_ordered_to(&self, id: MemberId) -> bool {
+        self.is_ordered && self.moved_to.is_none_or(|destination| destination == id)
     }
 
-    /// How long a failback to a node is still delayed, if it is.
-    pub(super) fn failback_delay(&self, to: MemberId, now: Time) -> Option<Duration> {
-        let until = self
-            .damping
-            .delayed_until(to, now)
-            .filter(|_| self.settings.preempt_policy.damped);
-        until.map(|until| until.since(now))
+    /// Whether a candidate gets the VIP regardless of its file and of delays.
+    fn has_precedence(&self, (id, _, vip): &Advertising<'_>) -> bool {
+        self.is_ordered_to(*id) || vip.effective_priority == ADDRESS_OWNER
+    }
+
+    /// Whether this holder would give the VIP to a better candidate without a failure of its own.
+    pub(super) fn may_return_to(
+        &self,
+        other @ (_, member, vip): &Advertising<'_>,
+        context: &Context<'_>,
+    ) -> bool {
+        vip.fitness.preempts && (context.node.has_same_file(member) || self.has_precedence(other))
+    }
+
+    /// Until when and why the return to a candidate still waits, if it does.
+    pub(super) fn delay_of_return(
+        &self,
+        other @ (id, _, vip): &Advertising<'_>,
+        now: Time,
+    ) -> Option<(Time, Reason)> {
+        let back_off = self.back_off.delay(*id);
+        let preempt_delay = vip.fitness.preempt_delay;
+        let (delay, reason) = if self.settings.preempt_policy.damped && back_off > preempt_delay {
+            (back_off, Reason::BackOff)
+        } else {
+            (preempt_delay, Reason::PreemptDelay)
+        };
+        let until = self.standings.get(id)?.since + delay;
+        (now < until && !self.has_precedence(other)).then_some((until, reason))
+    }
+
+    pub(super) fn lead(&self, id: MemberId) -> Lead {
+        self.standings
+            .get(&id)
+            .map_or(Lead::Behind, |standing| standing.lead)
+    }
+
+    /// The candidates that wait for the VIP, each with the end and the reason of its delay.
+    pub(crate) fn delayed_returns<'a>(
+        &'a self,
+        context: &Context<'a>,
+    ) -> impl Iterator<Item = (MemberId, Time, Reason)> + use<'a> {
+        let context = *context;
+        let is_spread = self.settings.preempt_policy.placement == Placement::Spread;
+        let waiting = self.standings.iter().filter(move |(_, standing)| {
+            matches!(
+                (standing.lead, is_spread),
+                (Lead::Ahead, _) | (Lead::Equal, true)
+            )
+        });
+        waiting.filter_map(move |(id, _)| {
+            let member = context.members.get(*id)?;
+            let other = (*id, member, member.advertised(self.settings.id)?);
+            let (until, reason) = self.delay_of_return(&other, context.now)?;
+            self.may_return_to(&other, &context)
+                .then_some((*id, until, reason))
+        })
     }
 
     /// Records why the guard has lost the addresses, or could not add them. If that is likely to
@@ -637,54 +711,41 @@ impl Candidate {
             .is_some_and(|leader| leader != self.settings.id)
     }
 
-    /// The node that should hold this VIP whenever it can: the leader's holder, or the choice of an
-    /// operator.
+    /// The holder of the group's leader, if this VIP follows it.
     pub(super) fn pinned_to(&self) -> Option<MemberId> {
         if self.follows_leader() {
             self.group.holder
         } else {
-            self.moved_to.filter(|_| !self.is_move_suspended)
+            None
         }
     }
 
-    /// The destination of an operator's move that doesn't count now.
-    pub(crate) fn suspended_move(&self) -> Option<MemberId> {
-        self.moved_to.filter(|_| self.is_move_suspended)
-    }
-
     /// Whether only an input or the [deadline](Self::deadline) can change this candidate, so that
-    /// rounds may skip the VIP. That is not so for a backup that doesn't preempt yet, because most
-    /// reasons for that end with time.
-    pub(crate) fn is_stable(&self, state: VipState) -> bool {
-        let waits = state == VipState::Backup
-            && !matches!(self.no_preempt_reason, None | Some(Reason::NoPreempt));
-        !waits && self.reach.is_stable() && self.path.fails_since.is_none()
+    /// rounds may skip the VIP.
+    pub(crate) fn is_stable(&self, context: &Context<'_>) -> bool {
+        let is_unmet = |(_, contribution)| contribution == Contribution::Ineligible;
+        let changes_with_time = [
+            self.candidacy.eligible && self.contributions(context).any(is_unmet),
+            self.disadvantage.awaits_proof,
+            self.is_unsteady(context),
+            !self.neighbours.is_stable(),
+            self.fitness.not_ready.is_some(),
+            self.path.fails_since.is_some(),
+        ];
+        !changes_with_time.contains(&true)
     }
 
     /// When [`update`](Self::update) or the holder's decision is due even if nothing happens.
-    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
-        let path_due_at = self.path.due_at(&self.settings).filter(|at| now < *at);
-        [
+    pub(crate) fn deadline(&self, context: &Context<'_>) -> Option<Time> {
+        let now = context.now;
+        let times = [
             self.hold_down_at(now).map(|(until, _)| until),
-            path_due_at,
-            self.damping.deadline(now),
-            self.comparison.deadline(COMPARISON_DELAY),
-            self.reach.deadline(),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
-    }
-}
-
-/// What a tracked service or check contributes to this node's candidacy.
-pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
-    // A service or check that a reload has added is neutral until its first result. Otherwise the
-    // reload would make all nodes ineligible at once.
-    if services.awaits_first_result(tracked) {
-        Contribution::Points(0)
-    } else {
-        weight.apply(services.result(tracked))
+            self.path.due_at(&self.tests).filter(|at| now < *at),
+            self.back_off.deadline(),
+            self.neighbours.deadline(),
+        ];
+        let returns = self.delayed_returns(context).map(|(_, until, _)| until);
+        times.into_iter().flatten().chain(returns).min()
     }
 }
 

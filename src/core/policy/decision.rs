@@ -1,16 +1,16 @@
-//! The holder's decision to keep a VIP or to hand it over, and the reason that operators see.
+//! The holder's decision to keep a VIP or to hand it over.
 
-use std::cmp::Ordering;
 use std::time::Duration;
 
-use super::candidate::Candidate;
-use super::comparison::{ComparedAbilities, Measured};
+use super::candidate::{Candidate, Lead};
+use super::comparison::Failures;
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
-    ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, VipAdvertisement, VipState,
+    ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, Test, VipAdvertisement,
+    VipState,
 };
-use crate::node::Context;
+use crate::node::{Context, Streak};
 
 /// What the holder of a VIP does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,14 +24,6 @@ pub(crate) enum Decision {
 
 /// Decides whether this node keeps a VIP that it holds in `term`, and has held for `held_for`.
 /// `rebalance_target` is a node that holds too few VIPs with `placement = "spread"`.
-///
-/// The first of these rules that applies moves the VIP:
-///
-/// * This node isn't eligible: to the best candidate.
-/// * The VIP is pinned to another node: to that node.
-/// * This node serves clients worse than another, or fails the path checks: to a fit candidate.
-/// * A node of higher priority, or the `rebalance_target`, asks for the VIP, which isn't pinned
-///   to this node: to that node.
 pub(crate) fn decide(
     own: &Candidate,
     term: u32,
@@ -47,60 +39,13 @@ pub(crate) fn decide(
         context,
     };
     if let Some(cause) = own.ineligibility {
-        let successor = choice
-            .best(|other| choice.not_ready_reason(other).is_none())
-            .or_else(|| choice.best(|other| !choice.lacks_majority(other)));
-        let fallback = choice.best(|_| true);
-        // A drained node still works, so it keeps the VIP until a successor would get the votes.
-        if let (Cause::Drain, None, Some(waiting)) = (cause, successor, fallback) {
-            return choice.offer(&waiting, cause, Some(Reason::NoMajority));
-        }
-        let successor = successor.or(fallback);
-        return Decision::HandOver(successor.map(|(id, ..)| id), cause);
-    }
-    // If the VIP is pinned to a candidate, only that one can get it. Even while it isn't ready, the
-    // VIP must not go to a third node.
-    if let Some(pinned @ (.., vip)) = choice.best(|(id, ..)| own.pinned_to() == Some(*id)) {
-        // A disadvantage that lasts suspends a move.
-        let (cause, disadvantage) = if own.follows_leader() {
-            (Cause::Group, None)
-        } else {
-            (Cause::Moved, choice.possible_disadvantage(&pinned))
-        };
-        // Wait until the destination advertises the pin. A node that doesn't know of it would hand
-        // the VIP back at once.
-        return choice.offer(
-            &pinned,
-            cause,
-            choice
-                .not_ready_reason(&pinned)
-                .or(disadvantage)
-                .or((!vip.pinned).then_some(Reason::Pending)),
-        );
+        return choice.resign(cause);
     }
     if own.follows_leader() {
-        return Decision::Keep(None);
+        return choice.follow_leader();
     }
-    // Hand over if this node serves clients worse than another, or fails the path checks. An
-    // address owner doesn't, because it would take the VIP back at once.
-    if (own.lasting_disadvantage().is_some() || own.path.needs_successor(&own.settings, context))
-        && own.path.may_hand_over(context.now)
-        && own.priority() != ADDRESS_OWNER
-        && let Some((id, ..)) =
-            choice.best(|other| choice.not_ready_reason(other).is_none() && choice.may_serve(other))
-    {
-        return Decision::HandOver(Some(id), Cause::PathFailed);
-    }
-    if own.pinned_to() == Some(context.me) {
-        return Decision::Keep(None);
-    }
-    let Some(first) = choice.best(|other| choice.asks_for_vip(other)) else {
-        return Decision::Keep(None);
-    };
-    let next = choice
-        .best(|other| choice.asks_for_vip(other) && choice.hand_over_refusal(other).is_none());
-    let next = next.unwrap_or(first);
-    choice.offer(&next, Cause::Priority, choice.hand_over_refusal(&next))
+    let decision = choice.escape().or_else(|| choice.try_another_node());
+    decision.unwrap_or_else(|| choice.give_back())
 }
 
 /// The inputs of a holder's choice among the candidates for its VIP.
@@ -113,27 +58,199 @@ struct Choice<'a> {
 }
 
 impl<'a> Choice<'a> {
+    /// Chooses the successor of a holder that isn't eligible.
+    fn resign(&self, cause: Cause) -> Decision {
+        let first = self.alive().max_by_key(|other| {
+            (
+                !self.lacks_majority(other),
+                self.receives_holder(other),
+                Rank::of(other),
+            )
+        });
+        let Some(first) = first else {
+            return Decision::HandOver(None, cause);
+        };
+        if cause == Cause::Drain {
+            // A drained node still works, so it waits for the node that the command has judged.
+            return self.offer(&first, cause, self.unable_reason(&first));
+        }
+        let ready = self.best(|other| self.not_ready_reason(other).is_none());
+        let (successor, ..) = ready.unwrap_or(first);
+        Decision::HandOver(Some(successor), cause)
+    }
+
+    fn follow_leader(&self) -> Decision {
+        let Some(leader @ (.., vip)) = self.best(|(id, ..)| self.own.pinned_to() == Some(*id))
+        else {
+            return Decision::Keep(None);
+        };
+        // A node that doesn't advertise the pin would hand the VIP back at once.
+        let pending = (!vip.pinned).then_some(Reason::Pending);
+        self.offer(
+            &leader,
+            Cause::Group,
+            self.not_ready_reason(&leader).or(pending),
+        )
+    }
+
+    /// Leaves for a better node that passes a test that this holder fails.
+    fn escape(&self) -> Option<Decision> {
+        let Context { node, now, .. } = *self.context;
+        let next @ (id, ..) = self.best(|other| {
+            self.cause_of_escape(other).is_some() && self.refusal_of_escape(other).is_none()
+        })?;
+        // The proof of a still better node is usually only a moment behind.
+        let may_wait = now < self.own.standings.get(&id)?.since + node.timing.hang_timeout;
+        let awaited = self.best(|other| self.awaits_proof(other));
+        let awaited = awaited.filter(|other| Rank::of(other) > Rank::of(&next));
+        let refusal = awaited.and(may_wait.then_some(Reason::BetterNodeExpected));
+        Some(self.offer(&next, self.cause_of_escape(&next)?, refusal))
+    }
+
+    fn cause_of_escape(&self, (id, _, vip): &Advertising<'_>) -> Option<Cause> {
+        let Lead::Escape(fault) = self.own.lead(*id) else {
+            return None;
+        };
+        fault.or(vip.fitness.preempts.then(|| Self::cause_of_return(vip)))
+    }
+
+    fn cause_of_return(theirs: &VipAdvertisement) -> Cause {
+        if theirs.fitness.is_destination {
+            Cause::Moved
+        } else {
+            Cause::Priority
+        }
+    }
+
+    /// Why a candidate can't replace a failing holder now. Its verdicts on backends needn't agree
+    /// with those of such a holder.
+    fn refusal_of_escape(&self, other @ (.., vip): &Advertising<'_>) -> Option<Reason> {
+        let not_ready = vip.fitness.not_ready;
+        let not_ready = not_ready.filter(|reason| *reason != Reason::BackendsUnconfirmed);
+        self.not_ready_reason(other).or(not_ready)
+    }
+
+    /// Whether a candidate looks better than this holder, and that is about to be proven or refuted.
+    fn awaits_proof(&self, other @ (_, member, _): &Advertising<'_>) -> bool {
+        let own = self.own.rank(self.context);
+        Rank::of(other).compare_merit(own).is_gt()
+            && self.own.compare(member, self.context).awaits_proof
+    }
+
+    /// Gives a VIP that serves nothing to a node that may be better. An address owner doesn't,
+    /// because it would take the VIP back at once.
+    fn try_another_node(&self) -> Option<Decision> {
+        let own = self.own;
+        if !own.path.needs_trial(&own.tests, self.context) || own.priority() == ADDRESS_OWNER {
+            return None;
+        }
+        let now = self.context.now;
+        let next_trial =
+            |(id, _, vip): &Advertising<'_>| own.back_off.next_trial(*id, vip.is_marked);
+        let due = self
+            .alive()
+            .filter(|other| now >= next_trial(other) && self.is_worth_trial(other));
+        // First the nodes without a mark in their order, then the one that has waited longest.
+        let next = due.max_by_key(|other @ (.., vip)| {
+            let tried = vip.is_marked.then(|| next_trial(other));
+            (std::cmp::Reverse(tried), Rank::of(other))
+        })?;
+        Some(self.offer(&next, Cause::PathFailed, self.refusal_of_escape(&next)))
+    }
+
+    fn is_worth_trial(&self, other @ (_, member, vip): &Advertising<'_>) -> bool {
+        let own = self.own;
+        let fails = |test: Test| Streak::of(member, test.id()).is_some_and(Streak::fails);
+        let mut ports = own.tests.ports.iter();
+        (!vip.is_marked || own.path.has_answered)
+            && self.not_ready_reason(other).is_none()
+            && own.compare(member, self.context).theirs == Failures::default()
+            && !ports.all(|port| port.tests().any(fails))
+    }
+
+    /// Hands the VIP to a better node whose wait is over, or else advertises what the first one
+    /// waits for.
+    fn give_back(&self) -> Decision {
+        let own = self.own;
+        // Until the command reaches its destination, a third node can look like the best one.
+        let uninformed =
+            self.best(|(id, _, vip)| own.moved_to == Some(*id) && !vip.fitness.is_destination);
+        if let Some(destination) = uninformed {
+            return self.offer(&destination, Cause::Moved, Some(Reason::Pending));
+        }
+        let is_wanted = |other @ (id, ..): &Advertising<'a>| {
+            let is_target = self.rebalance_target == Some(*id);
+            let is_better = matches!(
+                (own.lead(*id), is_target),
+                (Lead::Ahead, _) | (Lead::Equal, true)
+            );
+            is_better && own.may_return_to(other, self.context)
+        };
+        // A node that has to wait doesn't keep the VIP from the next one, unless an operator wants it there.
+        let is_due = |other @ (id, ..): &Advertising<'a>| {
+            own.is_ordered_to(*id) || self.refusal_of_return(other).is_none()
+        };
+        let wanted = self.alive().filter(is_wanted);
+        let next = wanted.max_by_key(|other| (is_due(other), Rank::of(other)));
+        if let Some(next @ (.., vip)) = next {
+            return self.offer(
+                &next,
+                Self::cause_of_return(vip),
+                self.refusal_of_return(&next),
+            );
+        }
+        let waiting =
+            self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
+        Decision::Keep(waiting.map(|other @ (candidate, ..)| {
+            HandOverRefusal {
+                candidate,
+                reason: self
+                    .refusal_of_escape(&other)
+                    .unwrap_or(Reason::AwaitsProof),
+                seconds: 0,
+            }
+        }))
+    }
+
+    fn refusal_of_return(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
+        let Context { node, now, .. } = *self.context;
+        if self.own.is_ordered_to(*id) {
+            return self.refusal_of_escape(other);
+        }
+        let delay = self.own.delay_of_return(other, now);
+        let expects_better = node.readiness.has_just_started(now) || self.expects_node_above(other);
+        delay
+            .map(|(_, reason)| reason)
+            .or(self.not_ready_reason(other))
+            .or(vip.fitness.not_ready)
+            .or(expects_better.then_some(Reason::BetterNodeExpected))
+    }
+
     /// The alive candidate with the highest rank, among those for which `accepts` is true.
     fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
+        self.alive().filter(accepts).max_by_key(Rank::of)
+    }
+
+    fn alive(&self) -> impl Iterator<Item = Advertising<'a>> {
         let Context { members, now, .. } = *self.context;
-        let alive = members
-            .candidates(self.own.settings.id, now)
-            .filter(|(_, member, _)| member.is_alive(now));
-        alive.filter(accepts).max_by_key(Rank::of)
+        let candidates = members.candidates(self.own.settings.id, now);
+        candidates.filter(move |(_, member, _)| member.is_alive(now))
     }
 
     fn offer(
         &self,
-        (candidate, ..): &Advertising<'_>,
+        other @ (candidate, ..): &Advertising<'_>,
         cause: Cause,
         hand_over_refusal: Option<Reason>,
     ) -> Decision {
         let Some(reason) = hand_over_refusal else {
             return Decision::HandOver(Some(*candidate), cause);
         };
-        let left = self.own.failback_delay(*candidate, self.context.now);
-        let seconds = left.map_or(0, |left| {
-            u16::try_from(left.as_secs() + 1).unwrap_or(u16::MAX)
+        let now = self.context.now;
+        let delay = self.own.delay_of_return(other, now);
+        let delay = delay.filter(|(_, of_delay)| *of_delay == reason);
+        let seconds = delay.map_or(0, |(until, _)| {
+            u16::try_from(until.since(now).as_secs() + 1).unwrap_or(u16::MAX)
         });
         Decision::Keep(Some(HandOverRefusal {
             candidate: *candidate,
@@ -142,17 +259,27 @@ impl<'a> Choice<'a> {
         }))
     }
 
+    fn receives_holder(&self, (.., vip): &Advertising<'_>) -> bool {
+        let hold = Holder {
+            member: self.context.me,
+            term: self.term,
+        };
+        vip.reported_holder == Some(hold)
+    }
+
     /// Why a candidate would not acquire the VIP at once, with all its connections.
-    fn not_ready_reason(&self, other @ (_, member, vip): &Advertising<'_>) -> Option<Reason> {
-        let Context { me, node, .. } = *self.context;
-        if vip.reported_holder
-            != Some(Holder {
-                member: me,
-                term: self.term,
-            })
-        {
+    fn not_ready_reason(&self, other: &Advertising<'_>) -> Option<Reason> {
+        if self.receives_holder(other) {
+            self.unable_reason(other)
+        } else {
             Some(Reason::HolderNotReceived)
-        } else if !member.advertisement().guard_runs {
+        }
+    }
+
+    /// The same for a candidate that receives this holder's resignation.
+    fn unable_reason(&self, other @ (_, member, _): &Advertising<'_>) -> Option<Reason> {
+        let node = self.context.node;
+        if !member.advertisement().guard_runs {
             Some(Reason::GuardStarting)
         } else if node.transfers.is_sending_to(member) {
             Some(Reason::ConnectionSync)
@@ -182,131 +309,19 @@ impl<'a> Choice<'a> {
         !member.voters().would_elect(id, votes.chain(own_vote))
     }
 
-    /// Why a candidate serves clients worse than this node at this moment, or may do so.
-    fn possible_disadvantage(&self, other @ (_, member, _): &Advertising<'_>) -> Option<Reason> {
-        let settings = &self.own.settings;
-        let own = self.own.measured(self.context);
-        let theirs = Measured::of(other);
-        let is_comparable = member.advertisement().config == self.context.node.settings.config;
-        let disadvantage = theirs.disadvantage_against(own, settings, ComparedAbilities::ALL);
-        let unchecked = theirs
-            .abilities
-            .awaits_check
-            .then_some(Reason::PortUnchecked);
-        disadvantage.filter(|_| is_comparable).or(unchecked)
-    }
-
-    /// Whether nothing suggests that a candidate serves the clients worse than this node.
-    fn may_serve(&self, other @ (.., vip): &Advertising<'_>) -> bool {
-        let own = self.own;
-        let theirs = Measured::of(other);
-        !theirs.abilities.awaits_check
-            && theirs
-                .lacks(
-                    own.measured(self.context),
-                    &own.settings,
-                    ComparedAbilities::ALL,
-                )
-                .is_none()
-            && !own.path.is_shared_with(theirs.abilities, self.context)
-            && (vip.neighbour.is_some() || own.reach.neighbour.is_none())
-    }
-
-    fn asks_for_vip(&self, (id, _, vip): &Advertising<'_>) -> bool {
-        let own_priority = self.own.priority().min(self.own.priority_to_exceed);
-        vip.preempts()
-            && (vip.effective_priority > own_priority || self.rebalance_target == Some(*id))
-    }
-
-    /// Why a candidate that asks for the VIP doesn't get it now; `None` if it does.
-    fn hand_over_refusal(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
-        let is_better = vip.effective_priority > self.own.priority_to_exceed;
-        if !is_better && self.rebalance_target != Some(*id) {
-            return Some(Reason::BackendsCompared);
-        }
-        let is_failback = self.own.is_failback(vip.effective_priority);
-        self.not_ready_reason(other)
-            .or_else(|| is_failback.then(|| self.failback_refusal(other)).flatten())
-    }
-
-    /// Why a failback to a node that has recovered has to wait. These limits don't apply to a move
-    /// after the holder's own priority has dropped.
-    fn failback_refusal(&self, (id, member, vip): &Advertising<'_>) -> Option<Reason> {
-        let own = self.own;
-        let Context { node, now, .. } = *self.context;
-        if vip.path_failure.is_some()
-            && member.advertisement().usable_services <= node.services.count_usable()
-        {
-            Some(Reason::PathFailed)
-        } else if own.failback_delay(*id, now).is_some() {
-            Some(Reason::FailbackDelayed)
-        } else {
-            (node.readiness.has_just_started(now) || self.expects_node_above(vip))
-                .then_some(Reason::BetterNodeExpected)
-        }
-    }
-
-    /// Whether a member with a higher priority than `successor` would soon take the VIP from it, so
-    /// that the VIP would move twice. Such a member doesn't ask for the VIP yet because it is late,
-    /// or because it may not know of this node's new hold.
-    fn expects_node_above(&self, successor: &VipAdvertisement) -> bool {
+    /// Whether a better member than `successor` would soon take the VIP from it, so that the VIP
+    /// would move twice. Such a member is late, or may not know of this node's new hold.
+    fn expects_node_above(&self, successor: &Advertising<'_>) -> bool {
         let Context {
             members, node, now, ..
         } = *self.context;
         let is_new = self.held_for < node.timing.hang_timeout;
-        members
-            .advertising(self.own.settings.id)
-            .any(|(_, member, vip)| {
-                let is_above = (vip.state == VipState::Backup || vip.starting)
-                    && vip.preempts_steady_holder()
-                    && vip.effective_priority > successor.effective_priority;
-                is_above && member.is_present(now) && (is_new || !member.is_alive(now))
-            })
+        let mut others = members.advertising(self.own.settings.id);
+        others.any(|other @ (_, member, vip)| {
+            let is_above = (vip.state == VipState::Backup || vip.starting)
+                && self.own.may_return_to(&other, self.context)
+                && Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
+            is_above && member.is_present(now) && (is_new || !member.is_alive(now))
+        })
     }
-}
-
-/// Why an eligible node holds a VIP or doesn't, derived from what it and the holder advertise. Also
-/// returns the remaining seconds of a delayed failback, or 0. `best_priority` is the highest
-/// priority among the eligible nodes.
-pub(crate) fn reason_of(
-    id: MemberId,
-    vip: &VipAdvertisement,
-    holder: Option<(MemberId, &VipAdvertisement)>,
-    best_priority: u8,
-) -> (Reason, u16) {
-    let Some((holder_id, holder)) = holder else {
-        return (
-            if vip.address_answered {
-                Reason::AddressAnswered
-            } else {
-                Reason::Vacant
-            },
-            0,
-        );
-    };
-    let reason = match (
-        holder.hand_over_refusal,
-        vip.effective_priority.cmp(&holder.effective_priority),
-    ) {
-        (
-            Some(HandOverRefusal {
-                candidate,
-                reason,
-                seconds,
-            }),
-            _,
-        ) if candidate == id => return (reason, seconds),
-        _ if holder_id == id && holder.pinned => Reason::HoldsPinned,
-        _ if holder_id == id && best_priority > vip.effective_priority => Reason::HoldsOutranked,
-        _ if holder_id == id => Reason::Holds,
-        _ if holder.pinned => Reason::PinnedElsewhere,
-        _ if vip.pinned => Reason::Pending,
-        _ if vip.is_worse => vip.no_preempt_reason.unwrap_or(Reason::PathFailed),
-        _ if vip.path_failure.is_some() => Reason::PathFailed,
-        (_, Ordering::Less) => Reason::LowerPriority,
-        (_, Ordering::Equal) => Reason::EqualPriority,
-        (Some(_), Ordering::Greater) => vip.no_preempt_reason.unwrap_or(Reason::NotFirst),
-        (None, Ordering::Greater) => vip.no_preempt_reason.unwrap_or(Reason::Pending),
-    };
-    (reason, 0)
 }

@@ -3,7 +3,7 @@
 //! Each VIP keeps its own election, with its own probes and votes. Two rules join them:
 //!
 //! * A node that can't hold one VIP of a group is a candidate for none.
-//! * Only the group's *leader* moves because of priorities or operators. The other VIPs are pinned
+//! * Only the group's *leader* moves because of faults, priorities or operators. The other VIPs are pinned
 //!   to the leader's holder.
 //!
 //! All VIPs of a group rank the nodes in the same order. So after a failure they go to the same
@@ -28,6 +28,7 @@ pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Co
         group.is_partial |= vip.link == Some(LinkState::Partial);
         if !vip.follows_leader() {
             group.holder = *holder;
+            group.has_hidden_fault = vip.path.has_hidden_fault(&vip.tests, context);
         }
     }
     for (vip, _) in vips {

@@ -1,210 +1,310 @@
-//! Path checks: other nodes connect to a VIP as clients do, and advertise the result. A holder that
-//! fails them hands the VIP over.
-//!
-//! A firewall can admit clients and not nodes, and the fault can be on the node that checks. So a
-//! failure never leaves a VIP without a holder, and one fault moves it only once:
-//!
-//! * All nodes that check the holder have to fail. A failure at a full port doesn't count.
-//! * The successor must not lack anything by `comparison`, nor have the ports closed that have just
-//!   closed on the holder.
-//! * The old holder advertises [`PathFailure::Unresolved`], which forbids further hand-overs until
-//!   a check of a holder succeeds, or until `comparison` finds a better node.
-//! * The old holder ranks last, until a fault that was seen on it has ended, or it holds the VIP.
-//!   It only preempts a holder whose priority has dropped or that has fewer usable services, and
-//!   only if it could hand the VIP over again.
+//! The tests of a VIP's ports and listeners, and what follows when other nodes don't reach the
+//! holder through the VIP: its mark, and the trial of another node.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::guard::count_recent;
-use crate::model::{Abilities, Holder, PathFailure, Stamp, Time, Verdict, VipId, VipSettings};
-use crate::node::Context;
+use super::faults::{Port, SETTLING_TIME, VipTests};
+use crate::election;
+use crate::members::Advertising;
+use crate::model::{
+    Abilities, Holder, ListenerState, Listeners, PortId, ServiceId, Test, Time, Verdict, VipId,
+    VipSettings,
+};
+use crate::node::{Context, Sample};
+use crate::paths::HoldResult;
 
-/// How long the path checks have to fail before the holder hands the VIP over. Meanwhile the nodes
-/// check each other's ports again.
-const HAND_OVER_DELAY: Duration = Duration::from_millis(500);
-/// How long the path checks have to fail before a hand-over, for a VIP with `notify` or a route. A
-/// repeated command may repair the path, and a router needs time to learn the route.
-const HAND_OVER_DELAY_WITH_NOTIFY: Duration = Duration::from_millis(1500);
-/// How long the path checks of a VIP with `notify` or a route have to fail before a hand-over, if
-/// none has succeeded during this hold. A cloud provider can need this long to move an address.
-const FIRST_HAND_OVER_DELAY_WITH_NOTIFY: Duration = Duration::from_secs(30);
-/// A port that was already closed this long before the path checks through the VIP began to fail is
-/// not the cause of that failure. The time is longer than one of these checks.
-const UNRELATED_TIME: Duration = Duration::from_secs(10);
-/// Failed path checks move a VIP from one node at most `MAX_HAND_OVERS` times in
-/// `HAND_OVER_PERIOD`. Otherwise a fault that follows the VIP to each new holder would move it for
-/// ever.
-const MAX_HAND_OVERS: usize = 3;
-const HAND_OVER_PERIOD: Duration = Duration::from_secs(300);
+/// How long a port of the holder has to fail before that counts. Meanwhile the nodes check each
+/// other's ports again.
+const GRACE: Duration = Duration::from_millis(500);
+/// The same for a VIP with `notify` or a route. A repeated command may repair the path, and a router
+/// needs time to learn the route.
+const GRACE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
+/// The same until the checks have first passed during this hold. A cloud provider can need this long
+/// to move an address.
+const FIRST_GRACE_WITH_NOTIFY: Duration = Duration::from_secs(30);
+/// A path check has failed for at least this long when its result arrives.
+const CHECK_TIME: Duration = Duration::from_millis(1400);
+/// A client that was served while the checks failed prevents a trial for this long.
+const CLIENT_TIME: Duration = Duration::from_secs(10);
 
-/// This node's policy state for the path checks of one VIP. The checks of all VIPs of a group count
-/// for its leader.
+/// What a node can measure about one of its ports without holding the VIP, from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum PortState {
+    Open,
+    Closed,
+    NoListener,
+}
+
+impl PortState {
+    fn of(port: &Port, abilities: &Abilities, listeners: &Listeners) -> Self {
+        let mut closed = abilities.closed_ports.iter().flatten();
+        match (listeners.state_at(port.address), port.service) {
+            (Some(ListenerState::Missing), None) => Self::NoListener,
+            (Some(ListenerState::Blocked), Some(_)) => Self::Closed,
+            _ if closed.any(|id| [Some(port.id), port.own_id].contains(&Some(*id))) => Self::Closed,
+            _ => Self::Open,
+        }
+    }
+}
+
+/// This node's state for the ports of one VIP. The leader of a group has that of all its VIPs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PathPolicy {
-    /// The holder whose path this node checks, and this node's verdict on it.
+    /// The results of this node's checks of another node's hold.
     #[serde(skip)]
-    pub(crate) view: Option<(Holder, Verdict)>,
-    /// Set when this node has handed the VIP over because it failed the path checks.
-    pub(crate) failure: Option<PathFailure>,
-    /// The stamp of the operator's latest move at that hand-over. A later move tries this node again.
-    failed_move: Option<Stamp>,
-    /// Since when the other nodes' path checks of this node's hold all fail.
+    pub(crate) view: Option<HoldResult>,
+    /// The ports that fail in this node's hold, or did so at the end of its last one, each with its
+    /// latest state.
+    marks: BTreeMap<PortId, PortState>,
+    /// A port has passed a check through the VIP, on any holder.
+    pub(crate) has_answered: bool,
+    /// The checks of this node's present hold have passed.
+    has_passed: bool,
+    /// Since when each node that checks this node's hold finds a failure.
     #[serde(skip)]
     pub(crate) fails_since: Option<Time>,
-    /// A path check of this node's present hold has succeeded.
-    has_succeeded: bool,
-    /// This node served clients worse than another, at or after its hand-over. When that ends, its
-    /// fault is over, and `failure` is cleared.
-    was_worse: bool,
-    /// Since when other nodes find a port closed at this node's own address.
+    /// Since when these nodes get no answer at any port.
     #[serde(skip)]
-    closed_since: Option<Time>,
-    hand_overs: Vec<Time>,
+    pub(crate) silent_since: Option<Time>,
+    /// Where the holder's programs bind only the VIP. A backup may be unable to do that.
+    bound_to_vip: BTreeSet<SocketAddr>,
 }
 
 impl PathPolicy {
-    /// Updates the state from the members' path checks. `term` is that of this node's hold, if it
-    /// has one. `holder` is another node that holds the VIP. `is_worse` is true if `comparison`
-    /// finds that this node serves clients worse than another.
-    pub(super) fn update(
+    /// Reads the members' path checks, and returns this node's results for the VIP's ports and
+    /// listeners. `term` is that of this node's hold, if it has one.
+    pub(super) fn measure(
         &mut self,
-        vip: VipId,
+        vip: &VipSettings,
+        tests: &VipTests,
         term: Option<u32>,
-        holder: Option<Holder>,
-        is_worse: bool,
+        context: &Context<'_>,
+    ) -> Vec<Sample> {
+        let Context { now, node, .. } = *context;
+        let paths = &node.paths;
+        self.read_checks(vip, term, context);
+        let is_holder = term.is_some();
+        let holder = election::holder(context.members, vip.id, now);
+        let holders_listeners = match holder {
+            Some((_, member, _)) => Some(&member.advertisement().extension.listeners),
+            None => term.and(Some(&paths.host.listeners)),
+        };
+        let grace = term.map_or(GRACE, |_| self.grace(tests));
+        let mut samples = Vec::new();
+        let mut failing = BTreeMap::new();
+        let mut is_blind = false;
+        for port in &tests.ports {
+            match holders_listeners.map(|listeners| listeners.state_at(port.address)) {
+                Some(Some(ListenerState::OnlyAtVip)) => _ = self.bound_to_vip.insert(port.address),
+                Some(None) => _ = self.bound_to_vip.remove(&port.address),
+                _ => {}
+            }
+            let mut state = PortState::of(port, &paths.abilities, &paths.host.listeners);
+            if port.service.is_none() {
+                let listens = state != PortState::NoListener;
+                let is_known =
+                    listens || is_holder || self.expects_listener(port.address, vip, tests);
+                let passes = is_known.then_some(listens);
+                let test = Test::Listener(port.address);
+                samples.push(Sample::continuous(test, passes, grace.max(SETTLING_TIME)));
+            }
+            if port.own_id.is_none() {
+                continue;
+            }
+            let fails_at_vip = self.silent_since.is_some()
+                || self.fails_since.is_some() && paths.fails_without_clients(port.id);
+            // The failure has restarted the check of the own address. At an open port that check
+            // ends at once, so the holder needn't wait for all its attempts.
+            if fails_at_vip && paths.abilities.awaits_check {
+                state = state.max(PortState::Closed);
+            }
+            let is_shared = state == PortState::Closed && !is_open_elsewhere(port, vip, context);
+            if fails_at_vip {
+                failing.insert(port.id, state);
+                is_blind |= is_shared;
+            }
+            let is_contradicted = is_holder && !vip.is_all_active && !fails_at_vip;
+            let passes = match state {
+                PortState::Open => Some(true),
+                PortState::Closed if !is_shared && !is_contradicted => Some(false),
+                PortState::Closed | PortState::NoListener => None,
+            };
+            let time = if vip.is_all_active {
+                SETTLING_TIME
+            } else {
+                grace
+            };
+            let mut sample =
+                Sample::continuous(Test::Port(port.service, port.address), passes, time);
+            if state == PortState::Open && paths.abilities.awaits_check {
+                sample.confirmed_at = None;
+            }
+            samples.push(sample);
+        }
+        if is_holder {
+            let is_due = self.fails_since.is_some_and(|since| now >= since + grace);
+            // Checks that have never passed the firewalls say nothing about the clients.
+            if !is_due || is_blind && !self.has_answered {
+                failing.clear();
+            }
+            self.marks = failing;
+        } else {
+            self.review_marks(tests, holder, context);
+        }
+        samples
+    }
+
+    fn read_checks(&mut self, vip: &VipSettings, term: Option<u32>, context: &Context<'_>) {
+        let Context {
+            now, me, members, ..
+        } = *context;
+        self.has_answered |= members.has_answered(vip.id);
+        self.has_answered |= self.view.is_some_and(|view| view.has_open_port);
+        let hold = term.map(|term| Holder { member: me, term });
+        let checked = hold.map(|hold| (hold, members.path_verdict(vip.id, hold, now)));
+        self.has_passed |= matches!(checked, Some((_, Verdict::Up)));
+        let failing_hold = checked
+            .filter(|(_, verdict)| *verdict == Verdict::Down)
+            .map(|(hold, _)| hold);
+        let silent_hold = failing_hold.filter(|hold| !self.may_serve(vip.id, *hold, context));
+        self.fails_since = failing_hold.map(|_| self.fails_since.unwrap_or(now));
+        self.silent_since = silent_hold.map(|_| self.silent_since.unwrap_or(now));
+    }
+
+    /// Whether the checks of a hold, on any node, leave a port at which clients may be served.
+    fn may_serve(&self, vip: VipId, hold: Holder, context: &Context<'_>) -> bool {
+        let mut others = context.members.advertising(vip);
+        self.result_of(Some(hold))
+            .is_some_and(|view| view.may_serve)
+            || others.any(|(_, member, vip)| {
+                (vip.path_may_serve, vip.reported_holder) == (true, Some(hold))
+                    && member.is_responsive(context.now)
+            })
+    }
+
+    /// Ends the marks of a backup whose ports are repaired, or fail on the next holder, too.
+    fn review_marks(
+        &mut self,
+        tests: &VipTests,
+        holder: Option<Advertising<'_>>,
         context: &Context<'_>,
     ) {
         let Context {
-            now,
-            me,
-            members,
-            node,
+            now, members, node, ..
         } = *context;
-        let has_closed_port = node.paths.abilities.has_closed_port();
-        // Without a result there is no list, which doesn't mean that the ports are open.
-        let is_measured = node.paths.abilities.closed_ports.is_some();
-        let have_ports_opened = self.closed_since.is_some() && is_measured && !has_closed_port;
-        self.closed_since = has_closed_port.then(|| self.closed_since.unwrap_or(now));
-        let verdict = term.map_or(Verdict::Unknown, |term| {
-            // If a check has succeeded and no member reports a failure, skip the search through all
-            // members. That is the usual case.
-            let is_unchanged = self.has_succeeded && !members.has_failed_path(vip);
-            if is_unchanged {
-                Verdict::Up
-            } else {
-                members.path_verdict(vip, Holder { member: me, term }, now)
+        let abilities = &node.paths.abilities;
+        // While a holder serves nothing, the marks record which nodes have been tried.
+        let partly_failing = holder.filter(|&(member, _, vip)| {
+            let term = vip.term;
+            vip.is_marked && self.may_serve(vip.vip, Holder { member, term }, context)
+        });
+        let is_shared = |port| {
+            let mut failures = node.paths.failed_checks(members, now);
+            partly_failing.is_some_and(|(id, ..)| failures.any(|failure| failure == (id, port)))
+        };
+        let is_checked = abilities.closed_ports.is_some() && !abilities.awaits_check;
+        let marks = std::mem::take(&mut self.marks);
+        for port in &tests.ports {
+            let Some(&before) = marks.get(&port.id) else {
+                continue;
+            };
+            let mut state = PortState::of(port, abilities, &node.paths.host.listeners);
+            if before == PortState::Closed && !is_checked {
+                state = state.max(before);
             }
-        });
-        self.has_succeeded |= verdict == Verdict::Up;
-        let fails = verdict == Verdict::Down;
-        self.fails_since = fails.then(|| self.fails_since.unwrap_or(now));
-        // After this node has handed the VIP over, watch the checks of the next holder. If they
-        // succeed, the move has helped.
-        let next = self.failure.and(holder);
-        let verdicts = next.map(|holder| {
-            [
-                self.verdict_on(Some(holder)),
-                members.path_verdict(vip, holder, now),
-            ]
-        });
-        if verdicts.is_some_and(|verdicts| verdicts.contains(&Verdict::Up)) {
-            self.resolve();
-        }
-        // The restart of a local program can be over before a comparison has found this node worse.
-        let has_restarted = node
-            .paths
-            .listener_opened_at
-            .is_some_and(|at| now.since(at) < UNRELATED_TIME);
-        let has_caught_up = std::mem::replace(&mut self.was_worse, is_worse) && !is_worse;
-        if has_caught_up || has_restarted || have_ports_opened {
-            self.failure = None;
+            if state < before {
+                return self.marks.clear();
+            }
+            if !is_shared(port.id) {
+                self.marks.insert(port.id, state);
+            }
         }
     }
 
-    /// The verdict of this node's own path checks of `holder`; `Unknown` if it doesn't check that
-    /// hold.
-    pub(crate) fn verdict_on(&self, holder: Option<Holder>) -> Verdict {
-        self.view
-            .filter(|(checked, _)| Some(*checked) == holder)
-            .map_or(Verdict::Unknown, |(_, verdict)| verdict)
+    /// Whether a backup should have a listener at this address of the VIP.
+    pub(super) fn expects_listener(
+        &self,
+        address: SocketAddr,
+        vip: &VipSettings,
+        tests: &VipTests,
+    ) -> bool {
+        vip.is_all_active || !tests.has_notify && !self.bound_to_vip.contains(&address)
+    }
+
+    /// The results of this node's checks of a hold; `None` if it doesn't check that one.
+    pub(crate) fn result_of(&self, hold: Option<Holder>) -> Option<HoldResult> {
+        self.view.filter(|view| Some(view.hold) == hold)
+    }
+
+    pub(crate) fn is_marked(&self) -> bool {
+        !self.marks.is_empty()
+    }
+
+    /// Whether this node has a mark that none of its failed tests explains.
+    pub(super) fn has_hidden_fault(&self, tests: &VipTests, context: &Context<'_>) -> bool {
+        let ports = tests.ports.iter();
+        let marked = ports.filter(|port| self.marks.contains_key(&port.id));
+        let fails = |test: Test| context.node.results.get(test.id(), context.now).fails();
+        self.is_marked() && !marked.flat_map(Port::tests).any(fails)
+    }
+
+    /// Marks a missing listener, which this node may be unable to measure as a backup.
+    pub(super) fn mark_listener(&mut self, address: SocketAddr) {
+        let port = PortId::new(ServiceId::default(), address);
+        self.marks.insert(port, PortState::NoListener);
+    }
+
+    pub(super) fn clear_marks(&mut self) {
+        self.marks.clear();
     }
 
     pub(super) fn begin_hold(&mut self) {
-        self.failure = None;
-        self.has_succeeded = false;
+        self.marks.clear();
+        self.has_passed = false;
     }
 
-    /// Marks this node's path failure as avoided, which allows further hand-overs in the cluster. A
-    /// reload calls this, too: it may have switched the checks off, so that none would ever
-    /// succeed.
-    pub(super) fn resolve(&mut self) {
-        self.failure = self.failure.and(Some(PathFailure::Avoided));
+    pub(super) fn reload(&mut self, tests: &VipTests) {
+        let exists =
+            |address: &SocketAddr| tests.faults.contains_key(&Test::Listener(*address).id());
+        self.bound_to_vip.retain(exists);
     }
 
-    /// When this holder may hand the VIP over if the path checks continue to fail; `None` if they
-    /// don't fail.
-    pub(super) fn due_at(&self, settings: &VipSettings) -> Option<Time> {
-        let delay = match (
-            settings.has_notify || settings.is_routed,
-            self.has_succeeded,
-        ) {
-            (false, _) => HAND_OVER_DELAY,
-            (true, true) => HAND_OVER_DELAY_WITH_NOTIFY,
-            (true, false) => FIRST_HAND_OVER_DELAY_WITH_NOTIFY,
-        };
-        Some(self.fails_since? + delay)
+    fn grace(&self, tests: &VipTests) -> Duration {
+        match (tests.moves_externally, self.has_passed) {
+            (false, _) => GRACE,
+            (true, true) => GRACE_WITH_NOTIFY,
+            (true, false) => FIRST_GRACE_WITH_NOTIFY,
+        }
     }
 
-    /// Whether this holder has failed the path checks for long enough, and no earlier holder has
-    /// already handed over for the same fault.
-    pub(super) fn needs_successor(&self, settings: &VipSettings, context: &Context<'_>) -> bool {
-        let Context { now, members, .. } = *context;
-        let mut failures = members
-            .alive_or_suspect(now)
-            .filter_map(|(_, member)| member.advertised(settings.id)?.path_failure);
-        self.due_at(settings).is_some_and(|at| now >= at)
-            && failures.all(|failure| failure == PathFailure::Avoided)
+    /// When this holder's failure begins to count; `None` without one.
+    pub(super) fn due_at(&self, tests: &VipTests) -> Option<Time> {
+        Some(self.silent_since.or(self.fails_since)? + self.grace(tests))
     }
 
-    /// Whether this node is below its limit of hand-overs for failed path checks.
-    pub(super) fn may_hand_over(&self, now: Time) -> bool {
-        self.hand_overs
-            .iter()
-            .filter(|at| now.since(**at) <= HAND_OVER_PERIOD)
-            .count()
-            < MAX_HAND_OVERS
+    /// Whether this holder has served nothing for long enough to try another node.
+    pub(super) fn needs_trial(&self, tests: &VipTests, context: &Context<'_>) -> bool {
+        let Context { now, node, .. } = *context;
+        self.silent_since.is_some_and(|since| {
+            let counts_from = (since - CHECK_TIME).max(now - CLIENT_TIME);
+            let is_serving = node.paths.last_served(&tests.addresses) > Some(counts_from);
+            self.is_marked() && now >= since + self.grace(tests) && !is_serving
+        })
     }
+}
 
-    /// Whether a candidate has the same fault as this holder: the same ports are closed on both,
-    /// and they closed on the holder about when its path checks began to fail. Ports that have long
-    /// been closed, as behind a firewall that admits only the VIP, don't count.
-    pub(super) fn is_shared_with(&self, other: &Abilities, context: &Context<'_>) -> bool {
-        let is_cause = self
-            .closed_since
-            .zip(self.fails_since)
-            .is_some_and(|(closed, fails)| fails.since(closed) < UNRELATED_TIME);
-        is_cause && other.closed_ports == context.node.paths.abilities.closed_ports
-    }
-
-    /// Whether this node has handed the VIP over since the move with this stamp, and still has that
-    /// failure.
-    pub(super) fn has_failed_during(&self, move_stamp: Option<Stamp>) -> bool {
-        self.failure.is_some() && self.failed_move == move_stamp
-    }
-
-    pub(super) fn record_hand_over(
-        &mut self,
-        is_worse: bool,
-        move_stamp: Option<Stamp>,
-        now: Time,
-    ) {
-        self.failed_move = move_stamp;
-        count_recent(&mut self.hand_overs, HAND_OVER_PERIOD, now);
-        // A node that is only worse than another has failed no path check.
-        self.failure = self.fails_since.map(|_| PathFailure::Unresolved);
-        self.was_worse = is_worse;
-    }
+/// Whether a port is open at the own address of another eligible node. Otherwise the firewalls may
+/// admit only clients, or only the VIP.
+fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Context<'_>) -> bool {
+    let mut others = context.members.eligible(vip.id, context.now);
+    others.any(|(_, member, _)| {
+        let theirs = member.advertisement();
+        let state = PortState::of(port, &theirs.abilities, &theirs.extension.listeners);
+        theirs.abilities.closed_ports.is_some() && state == PortState::Open
+    })
 }

@@ -5,7 +5,7 @@
 //! node matters: the node with the most gives one at a time to the node with the fewest, until the
 //! numbers differ by at most one.
 
-use super::candidate::{Candidate, position};
+use super::candidate::{Candidate, Lead, position};
 use crate::election::Election;
 use crate::members::Member;
 use crate::model::{MemberId, VipId, VipState};
@@ -74,23 +74,20 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
             vips.iter()
                 .filter(|(vip, _)| has_or_claims(member, vip.settings.id))
         };
-        let preempts = held.iter().all(|vip| vip.failback_delay(id, now).is_none());
         let keeps_all = theirs().all(|(vip, _)| vip.moved_to == Some(id));
         Share {
             member: id,
             held: theirs().count(),
-            preempts,
+            preempts: false,
             keeps_all,
         }
     };
     let all: Vec<Share> = members.alive(now).map(share_of).collect();
     held.iter().find_map(|vip| {
         let shares = all.iter().filter_map(|share| {
-            let other = members.advertised(share.member, vip.settings.id)?;
-            let is_equal =
-                other.state == VipState::Backup && other.effective_priority == vip.priority();
-            is_equal.then_some(Share {
-                preempts: share.preempts && other.preempts_steady_holder(),
+            let is_equal = vip.lead(share.member) == Lead::Equal;
+            is_equal.then(|| Share {
+                preempts: can_move_to(vip, share.member, context),
                 ..*share
             })
         });
@@ -114,15 +111,14 @@ fn has_or_claims(member: &Member, vip: VipId) -> bool {
 }
 
 fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool {
-    let is_equal_backup = context
-        .members
-        .advertised(target, vip.settings.id)
-        .is_some_and(|other| {
-            other.state == VipState::Backup
-                && other.preempts_steady_holder()
-                && other.effective_priority == vip.priority()
-        });
-    vip.moved_to != Some(context.me) && is_equal_backup
+    let member = context.members.get(target);
+    let other =
+        member.and_then(|member| Some((target, member, member.advertised(vip.settings.id)?)));
+    other.is_some_and(|other @ (.., theirs)| {
+        (vip.lead(target), theirs.fitness.not_ready) == (Lead::Equal, None)
+            && vip.may_return_to(&other, context)
+            && vip.delay_of_return(&other, context.now).is_none()
+    })
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@
 //! itself isn't clamped: a node with base 100 and two failed weights of -80 has priority 1, and
 //! priority 20 when one of them recovers.
 
-use crate::model::{ADDRESS_OWNER, Weight};
-use crate::services::CheckResult;
+use crate::model::{ADDRESS_OWNER, Tracked, Weight};
+use crate::services::{CheckResult, Services};
 
 /// This node's effective priority for a VIP, and whether what it tracks lets it hold the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,13 +17,45 @@ pub struct Candidacy {
     pub eligible: bool,
 }
 
-/// How a tracked service or check affects a node's candidacy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How a tracked service or check affects a node's candidacy. A greater value is better for the node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contribution {
-    /// These points are added to the priority. They can be negative.
-    Points(i32),
     /// The node is ineligible (keepalived's FAULT).
     Ineligible,
+    /// These points are added to the priority. They can be negative.
+    Points(i32),
+}
+
+impl Contribution {
+    pub(super) fn points(self) -> i32 {
+        match self {
+            Self::Ineligible => 0,
+            Self::Points(points) => points,
+        }
+    }
+}
+
+/// What a tracked service or check contributes to this node's candidacy.
+pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
+    // A service or check that a reload has added is neutral until its first result. Otherwise the
+    // reload would make all nodes ineligible at once.
+    if services.awaits_first_result(tracked) {
+        Contribution::Points(0)
+    } else {
+        weight.apply(services.result(tracked))
+    }
+}
+
+/// The effective priority of a node whose weights add up to `points`.
+pub(super) fn effective_priority(base: u8, points: i32) -> u8 {
+    Candidacy::new(base, [Contribution::Points(points)]).effective_priority
+}
+
+/// The base priority of the destination of a `move`: the highest of all nodes, except that only an
+/// address owner has 255.
+pub(super) fn base_of_destination(own: u8, all: impl Iterator<Item = u8>) -> u8 {
+    all.map(|base| base.min(ADDRESS_OWNER - 1))
+        .fold(own, u8::max)
 }
 
 impl Candidacy {
@@ -34,7 +66,7 @@ impl Candidacy {
         let mut eligible = true;
         for contribution in contributions {
             match contribution {
-                Contribution::Points(points) => total += points,
+                Contribution::Points(points) => total = total.saturating_add(points),
                 Contribution::Ineligible => eligible = false,
             }
         }
@@ -51,6 +83,15 @@ impl Candidacy {
 }
 
 impl Weight {
+    /// Whether a result speaks against a node. A missing result does. The number in a file does only
+    /// if it lowers the priority.
+    pub(super) fn is_failure(self, result: CheckResult) -> bool {
+        match result.number {
+            Some(number) => self.multiplied_by(number) < Contribution::Points(0),
+            None => result.verdict.is_up() != Some(!self.reverse),
+        }
+    }
+
     /// The contribution of a tracked service or check with this result.
     pub fn apply(self, result: CheckResult) -> Contribution {
         result.number.map_or_else(
@@ -65,7 +106,7 @@ impl Weight {
         if self.weight == 0 {
             return self.contribution(Some(number == 0));
         }
-        match i32::from(number) * i32::from(self.weight) * if self.reverse { -1 } else { 1 } {
+        match i32::from(number) * self.signed() {
             ..=-254 => Contribution::Ineligible,
             points => Contribution::Points(points.min(253)),
         }
@@ -74,26 +115,18 @@ impl Weight {
     /// The contribution while the tracked service or check is `healthy`; `None` while there is no
     /// result yet.
     pub fn contribution(self, healthy: Option<bool>) -> Contribution {
-        let weight = i32::from(self.weight);
-        let Some(healthy) = healthy else {
-            return if weight == 0 {
-                Contribution::Ineligible
-            } else {
-                Contribution::Points(0)
-            };
-        };
-        if weight == 0 {
-            return if healthy == self.reverse {
-                Contribution::Ineligible
-            } else {
-                Contribution::Points(0)
-            };
+        // A positive weight counts while healthy, a negative one while not.
+        match (self.weight, healthy) {
+            (0, _) if healthy != Some(!self.reverse) => Contribution::Ineligible,
+            (1.., Some(true)) | (..0, Some(false)) => Contribution::Points(self.signed()),
+            _ => Contribution::Points(0),
         }
-        // A positive weight counts while healthy, a negative one while not. `reverse` changes only
-        // the sign.
-        let counts = healthy == (weight > 0);
-        let points = if self.reverse { -weight } else { weight };
-        Contribution::Points(if counts { points } else { 0 })
+    }
+
+    /// The points of a weight that counts. `reverse` changes only their sign.
+    fn signed(self) -> i32 {
+        let weight = i32::from(self.weight);
+        if self.reverse { -weight } else { weight }
     }
 }
 

@@ -150,6 +150,14 @@ impl Backend {
         })
     }
 
+    /// Records when the latest attempt to use an address began, and whether it has failed.
+    pub(super) fn record_attempt(&mut self, address: Option<SocketAddr>, fails: bool, at: Time) {
+        for endpoint in self.endpoints_at(address) {
+            let is_refused = endpoint.advice.is_down || !endpoint.accepts_connections();
+            endpoint.failed_at = (fails || is_refused).then_some(at);
+        }
+    }
+
     /// Whether [`record_check`](Self::record_check) would change nothing.
     pub(super) fn is_unchanged_by(
         &self,

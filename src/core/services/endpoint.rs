@@ -30,6 +30,9 @@ pub struct Endpoint {
     /// Why the latest failed health check has failed, or why the agent reports the endpoint as
     /// down.
     failure: Option<Box<CheckFailure>>,
+    /// When the latest health check or client's connection began, if it has failed or the agent
+    /// refuses clients.
+    pub(super) failed_at: Option<Time>,
     /// How many health checks in a row have had the same result as the last one.
     equal_results: u32,
     /// A health check of this endpoint has ended since the current round of checks started.
@@ -57,6 +60,7 @@ impl Default for Endpoint {
             was_up: false,
             last_check_failed: false,
             failure: None,
+            failed_at: None,
             equal_results: 0,
             checked_in_round: false,
             is_cold: false,

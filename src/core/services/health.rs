@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{CommandFailure, Verdict};
+use crate::model::{CommandFailure, Time, Verdict};
 
 /// The health of one backend or check.
 ///
@@ -24,6 +24,8 @@ pub struct Health {
     state: State,
     /// The latest number in the file of a `[[check]]`.
     pub(crate) number: Option<i16>,
+    /// When the latest run of a `[[check]]` began. `None` if its result contradicts the verdict.
+    pub(crate) confirmed_at: Option<Time>,
     /// Why the latest failed run of a `[[check]]` has failed.
     pub(super) failure: Option<Box<CommandFailure>>,
 }

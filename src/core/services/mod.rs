@@ -20,6 +20,7 @@ pub(crate) use self::set::Services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +32,12 @@ use crate::model::{
     VerdictChange,
 };
 
+/// When failed client connections have ejected the last backend of a service, this node checks all
+/// its backends at once. If all fail, or none answers within this time, they count as lost.
+const RECHECK_TIME: Duration = Duration::from_millis(20);
+/// How long a node can need to receive another one's result, packet loss included.
+const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);
+
 /// The state of one service on this node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,12 +45,12 @@ pub struct Service {
     id: ServiceId,
     name: String,
     listening: bool,
-    /// The service has listened since the start of the node.
-    has_listened: bool,
+    /// An agent has taken the last usable backend out of use, or has brought back the first one.
+    is_changed_by_agent: bool,
     /// Whether the service was healthy before the last reload. This counts until the new backends
     /// have been checked.
     healthy_before_reload: Option<bool>,
-    /// When a health check last reached a usable backend.
+    /// When the latest health check began that has reached a usable backend.
     reached_at: Option<Time>,
     /// The backends, in the file's order. Snapshots of the core share this list until a backend
     /// changes.
@@ -56,22 +63,6 @@ pub struct Service {
     awaited_checks: BTreeSet<BackendId>,
     #[serde(skip)]
     check_interval: Duration,
-}
-
-/// Whether a node has lost all backends of a service, and how surely. The variants are ordered from
-/// the best case to the worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Loss {
-    /// The node has a usable backend, or no results yet.
-    None,
-    /// Operators have taken all backends out of use, for all nodes.
-    ByOperator,
-    /// Failed client connections have ejected the last usable backend, and the health checks that
-    /// should confirm this have not ended.
-    Suspected,
-    /// All backends are down, or are ejected and have been checked since, or the service doesn't
-    /// listen.
-    Certain,
 }
 
 impl Service {
@@ -94,7 +85,6 @@ impl Service {
     pub fn added(settings: &ServiceSettings, listening: bool, round_complete: bool) -> Self {
         let mut service = Self {
             listening,
-            has_listened: listening,
             ..Self::new(settings)
         };
         service.change_backends(|backend| backend.set_round_complete(round_complete));
@@ -149,9 +139,11 @@ impl Service {
     /// service's counts of backends (`tally`) up to date.
     fn change_backend<T>(&mut self, position: usize, change: impl FnOnce(&mut Backend) -> T) -> T {
         let backend = &mut Arc::make_mut(&mut self.backends)[position];
+        let was_usable = self.tally.usable > 0;
         self.tally.remove(backend);
         let result = change(backend);
         self.tally.add(backend);
+        self.is_changed_by_agent &= was_usable == (self.tally.usable > 0);
         result
     }
 
@@ -169,15 +161,14 @@ impl Service {
         &self.name
     }
 
-    /// The longest time between two results of a backend's health check. Zero without backends.
-    pub fn check_interval(&self) -> Duration {
-        self.check_interval
+    /// How much later than another node this one can notice the same change of a backend.
+    pub(crate) fn time_to_notice(&self) -> Duration {
+        self.check_interval * 5 / 4 + ADVERTISEMENT_DELAY
     }
 
     /// Sets whether the proxy accepts connections for the service.
     pub fn set_listening(&mut self, listening: bool) {
         self.listening = listening;
-        self.has_listened |= listening;
     }
 
     /// Whether the proxy accepts connections for the service.
@@ -202,11 +193,6 @@ impl Service {
     /// Removes the verdicts of a member that is gone.
     pub fn remove_views(&mut self, member: MemberId) {
         self.change_backends(|backend| backend.views.remove(member));
-    }
-
-    /// How many backends this node reaches, without those that operators have taken out of use.
-    pub fn count_reached(&self) -> usize {
-        self.tally.up_and_ready
     }
 
     /// Whether another member reaches a backend that operators have not taken out of use. `None` if
@@ -247,20 +233,33 @@ impl Service {
         }
     }
 
-    /// Whether this node has lost all backends of the service.
-    pub(crate) fn loss(&self) -> Loss {
-        let has_failed =
-            |backend: &Backend| backend.admin() == AdminState::Ready && backend.has_failed();
-        if self.is_healthy() != Some(false) || !self.has_listened {
-            Loss::None
-        } else if !self.listening {
-            Loss::Certain
-        } else if !self.backends.iter().any(has_failed) {
-            Loss::ByOperator
+    /// When the latest checks began that confirm [`is_healthy`](Self::is_healthy): one that has
+    /// reached a usable backend, or failed ones of all addresses. `None` if they contradict it.
+    pub(crate) fn confirmed_at(&self) -> Option<Time> {
+        if self.tally.passing > 0 {
+            return self.reached_at;
+        }
+        if self.tally.usable > 0 {
+            return None;
+        }
+        let ready = self
+            .backends
+            .iter()
+            .filter(|backend| backend.admin() == AdminState::Ready);
+        let endpoints = ready.flat_map(Backend::endpoints);
+        endpoints.map(|endpoint| endpoint.failed_at).min()?
+    }
+
+    /// How long a change of [`is_healthy`](Self::is_healthy) has to last before it can be compared
+    /// with other nodes. They can repeat a health check at once, but not a client's connection or the
+    /// report of an agent.
+    pub(crate) fn settling_time(&self) -> Duration {
+        if self.is_changed_by_agent {
+            self.time_to_notice()
         } else if self.awaited_checks.is_empty() {
-            Loss::Certain
+            Duration::ZERO
         } else {
-            Loss::Suspected
+            RECHECK_TIME
         }
     }
 
@@ -272,24 +271,21 @@ impl Service {
         address: Option<SocketAddr>,
         failure: Option<&CheckFailure>,
         me: MemberId,
-        at: Time,
+        run: Range<Time>,
     ) -> Option<VerdictChange> {
         self.awaited_checks.remove(&self.backends[position].id());
         let mut change = None;
-        if !self.backends[position].is_unchanged_by(address, failure) {
+        let is_usual = failure.is_none() && self.tally.usable > 0;
+        if !is_usual || !self.backends[position].is_unchanged_by(address, failure) {
             change = self.change_backend(position, |backend| {
-                backend.record_check(address, failure, me, at)
+                backend.record_attempt(address, failure.is_some(), run.start);
+                backend.record_check(address, failure, me, run.end)
             });
         }
         if failure.is_none() && self.backends[position].is_usable() {
-            self.reached_at = self.reached_at.max(Some(at));
+            self.reached_at = self.reached_at.max(Some(run.start));
         }
         change
-    }
-
-    /// When a health check last reached a usable backend.
-    pub fn reached_at(&self) -> Option<Time> {
-        self.reached_at
     }
 
     /// A backend of this service.
@@ -321,7 +317,7 @@ mod tests {
                 Some(ADDRESS),
                 (!success).then_some(&CheckFailure::Refused),
                 ME,
-                Time::ZERO,
+                Time::ZERO..Time::ZERO,
             )
         }
 
@@ -468,7 +464,7 @@ mod tests {
                             Some(ADDRESS),
                             (events % 6 != 0).then_some(&CheckFailure::Refused),
                             ME,
-                            Time::ZERO,
+                            Time::ZERO..Time::ZERO,
                         );
                     }
                     2 => _ = backend.eject(ADDRESS),
@@ -507,7 +503,7 @@ mod tests {
                 .record_views(other, &[Verdict::Up, Verdict::Down])
                 .is_empty()
         );
-        assert_eq!(service.count_reached(), 2);
+        assert_eq!(service.tally.reached, 2);
         assert_eq!(service.backends()[1].views().agreed(), Verdict::Up);
         service.remove_views(other);
         assert_eq!(service.backends()[1].views().get(other), Verdict::Unknown);

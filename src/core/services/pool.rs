@@ -507,7 +507,7 @@ mod tests {
                     Some(address),
                     (!success).then_some(&CheckFailure::Refused),
                     me,
-                    Time::ZERO,
+                    Time::ZERO..Time::ZERO,
                 );
             }
             service.record_views(holder, &verdicts);

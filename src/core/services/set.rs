@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -139,7 +140,7 @@ impl Services {
         id: BackendId,
         address: Option<SocketAddr>,
         failure: Option<&CheckFailure>,
-        now: Time,
+        run: Range<Time>,
         effects: &mut Effects,
     ) {
         let Some(&(service, position)) = self.positions.backends.get(&id) else {
@@ -149,7 +150,7 @@ impl Services {
         let tally = service.tally;
         report(
             id,
-            service.record_check(position, address, failure, self.me, now),
+            service.record_check(position, address, failure, self.me, run),
             effects,
         );
         effects.wakes_all_vips |= service.tally != tally;
@@ -163,20 +164,21 @@ impl Services {
         failure: Option<&CheckFailure>,
         effects: &mut Effects,
     ) {
-        let me = self.me;
-        report(
-            id,
-            self.change_backend(id, |backend| {
-                // Ignore a late report of an agent that a reload has removed.
-                if !backend.settings().has_agent {
-                    return None;
-                }
-                backend.record_agent_failure(address, failure);
-                backend.advise(address, advice, me)
-            })
-            .flatten(),
-            effects,
-        );
+        let Some(&(service, position)) = self.positions.backends.get(&id) else {
+            return;
+        };
+        let service = &mut self.list[service];
+        let was_healthy = service.is_healthy();
+        let change = service.change_backend(position, |backend| {
+            // Ignore a late report of an agent that a reload has removed.
+            if !backend.settings().has_agent {
+                return None;
+            }
+            backend.record_agent_failure(address, failure);
+            backend.advise(address, advice, self.me)
+        });
+        service.is_changed_by_agent |= service.is_healthy() != was_healthy;
+        report(id, change, effects);
     }
 
     /// Ejects an address after a client's connection to it has failed, and orders a health check at
@@ -185,8 +187,17 @@ impl Services {
     /// If that was the service's last usable backend, all backends that still count as up are
     /// checked. Only the holder has clients, so their failures can't be compared with other nodes.
     /// Its health checks can.
-    pub(crate) fn eject(&mut self, id: BackendId, address: SocketAddr, effects: &mut Effects) {
+    pub(crate) fn eject(
+        &mut self,
+        id: BackendId,
+        address: SocketAddr,
+        now: Time,
+        effects: &mut Effects,
+    ) {
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
+            self.change_backend(id, |backend| {
+                backend.record_attempt(Some(address), true, now)
+            });
             effects.push(Output::PoolsChanged);
             let mut checked = BTreeSet::from([id]);
             let service = self
@@ -237,6 +248,22 @@ impl Services {
             check.failure = failure.map(Box::new).or(check.failure.take());
             effects.revision += u64::from(std::mem::replace(&mut check.number, number) != number);
             effects.wakes_all_vips |= (check.verdict(), number) != before;
+        }
+    }
+
+    /// Records when the latest run of a `[[check]]` began, and whether it has passed.
+    pub(crate) fn record_run(
+        &mut self,
+        id: CheckId,
+        passes: bool,
+        at: Time,
+        effects: &mut Effects,
+    ) {
+        if let Some(check) = self.checks.get_mut(&id) {
+            // The number in a file counts at once.
+            let confirms = check.number.is_some() || check.verdict().is_up() == Some(passes);
+            effects.wakes_all_vips |= check.confirmed_at.is_some() != confirms;
+            check.confirmed_at = confirms.then_some(at);
         }
     }
 
@@ -341,15 +368,6 @@ impl Services {
 
     pub(crate) fn are_listening(&self) -> bool {
         self.list.iter().all(Service::is_listening)
-    }
-
-    /// How many services have a usable backend.
-    pub(crate) fn count_usable(&self) -> u16 {
-        let usable = self
-            .list
-            .iter()
-            .filter(|service| service.is_healthy() == Some(true));
-        u16::try_from(usable.count()).unwrap_or(u16::MAX)
     }
 
     pub(crate) fn is_round_complete(&self) -> bool {

@@ -1,7 +1,6 @@
 //! The numbers of a service's backends in each state. With them, a decision reads no backend.
 
 use super::Backend;
-use crate::model::{AdminState, Verdict};
 
 /// How many of a service's backends are in each state. A backend can count in several fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -14,8 +13,8 @@ pub(crate) struct Tally {
     pub(crate) reached: usize,
     /// The backends whose addresses are all down or ejected.
     pub(crate) failed: usize,
-    /// The backends that are up, and that no operator has taken out of use.
-    pub(crate) up_and_ready: usize,
+    /// The usable backends that have passed their latest health check.
+    pub(crate) passing: usize,
     /// The backends that have not been checked since the round of health checks started.
     pub(crate) awaited: usize,
     /// The backends whose verdict is not confirmed by `rise` or `fall` equal results.
@@ -42,8 +41,8 @@ impl Tally {
             (&mut self.reached, backend.is_reached()),
             (&mut self.failed, backend.has_failed()),
             (
-                &mut self.up_and_ready,
-                backend.admin() == AdminState::Ready && backend.verdict() == Verdict::Up,
+                &mut self.passing,
+                backend.is_usable() && !backend.last_checks_failed(),
             ),
             (&mut self.awaited, !backend.is_round_complete()),
             (&mut self.unconfirmed, !backend.is_confirmed()),

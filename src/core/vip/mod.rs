@@ -29,15 +29,13 @@ use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
 use crate::members::suspect_after;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
-    Cause, HandOverRefusal, Holder, LinkState, Mac, MemberId, Message, PathFailure, Reason,
-    Resignation, Time, VipAdvertisement, VipId, VipSettings, VipState,
+    Cause, HandOverRefusal, Holder, LinkState, Mac, MemberId, Message, Resignation, Test, Time,
+    Verdict, VipAdvertisement, VipId, VipSettings, VipState,
 };
-use crate::node::Context;
-use crate::policy::{self, Candidacy, Candidate, Damping, Decision, SavedCandidate, reach};
+use crate::node::{Context, Sample};
+use crate::policy::{self, Candidacy, Candidate, Decision, SavedCandidate};
 
-/// Each VIP is decided at least this often, even without news. One kind of move has no deadline of
-/// its own, and can be this late: a hand-over for failed path checks, if no successor was ready
-/// when it was first due.
+/// Each VIP is decided at least this often, even without news.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
 /// All state of one VIP on this node: its policy, its election, its ring and its connections.
@@ -240,12 +238,19 @@ impl VipInstance {
         }
     }
 
+    /// This node's results of the VIP's tests that have no separate runs.
+    pub(crate) fn measure(&mut self, context: &Context<'_>) -> Vec<Sample> {
+        let term = self.is_holding().then_some(self.term());
+        self.candidate.measure(term, context)
+    }
+
     /// Makes the decisions of a round. `rebalance_target` is the node that should get this VIP, so
     /// that equal nodes hold equally many.
     pub(crate) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
-        let term = self.is_holding().then_some(self.term());
-        self.outputs
-            .extend(self.candidate.update(self.state(), term, context));
+        let order = self
+            .candidate
+            .update(self.state(), self.is_holding(), context);
+        self.outputs.extend(order);
         self.in_election(context, Election::update);
         self.hand_over_refusal = None;
         if self.is_holding() {
@@ -260,7 +265,7 @@ impl VipInstance {
                 Decision::Keep(hand_over_refusal) => self.hand_over_refusal = hand_over_refusal,
                 Decision::HandOver(successor, cause) => {
                     if let Some(to) = successor {
-                        self.candidate.record_hand_over(to, cause, context);
+                        self.candidate.record_hand_over(to, context);
                     }
                     self.in_election(context, |election, _| {
                         election.release(successor, cause, context.now);
@@ -631,10 +636,9 @@ impl VipInstance {
         vip.drains() && (self.ring_view.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
-    /// Why this node serves clients worse than another candidate; `None` if it doesn't. Such a node
-    /// ranks last, and gets no share of the clients.
-    pub fn lasting_disadvantage(&self) -> Option<Reason> {
-        self.candidate.lasting_disadvantage()
+    /// The VIP's tests that are proven to fail on this node and to pass on another eligible one.
+    pub fn own_failures(&self) -> &[Test] {
+        &self.candidate.disadvantage.tests
     }
 
     fn role(&self, context: &Context<'_>) -> RingRole {
@@ -643,8 +647,9 @@ impl VipInstance {
             holds: self.holds_or_acquires(),
             held_since: self.election.hold().map(|(since, _)| since),
             is_hidden: self.is_hidden(),
-            is_worse: self.lasting_disadvantage().is_some(),
-            may_be_worse: self.candidate.possible_disadvantage(context).is_some(),
+            is_worse: self.candidate.disadvantage.has_more_faults,
+            may_be_worse: self.candidate.disadvantage.may_have_more_faults
+                || context.node.paths.abilities.awaits_check,
             is_candidate: self.candidate.ineligibility.is_none(),
             failed_checks: self.candidate.count_failed_checks(context),
         }
@@ -658,16 +663,10 @@ impl VipInstance {
         self.presence.is_in_ring() || self.settings().is_all_active && self.holds_or_acquires()
     }
 
-    /// The delays of repeated failbacks.
-    pub fn damping(&self) -> &Damping {
-        &self.candidate.damping
-    }
-
-    /// Set if this node has handed the VIP over because it failed the path checks. It then doesn't
-    /// take the VIP back by itself. If it has to hold the VIP again, the failure stays unresolved
-    /// until a check succeeds.
-    pub fn path_failure(&self) -> Option<PathFailure> {
-        self.candidate.path.failure
+    /// Whether this node has failed the path checks at the end of its last hold, and nothing has shown
+    /// a repair since. False while it holds the VIP.
+    pub fn is_marked(&self) -> bool {
+        self.state() != VipState::Active && self.candidate.path.is_marked()
     }
 
     /// Whether this node is in hold-down: it isn't eligible for a while, because it could not keep
@@ -694,6 +693,7 @@ impl VipInstance {
             member,
             term: vip.term,
         });
+        let path = own.path.result_of(reported_holder);
         VipAdvertisement {
             vip: self.id(),
             state: self.election.advertised_state(context.now),
@@ -703,17 +703,16 @@ impl VipInstance {
             reported_holder,
             mac: own.mac,
             pinned: rank.is_pinned,
-            path_failure: own.path.failure,
-            is_worse: own.lasting_disadvantage().is_some(),
-            reaches_gateway: own.reaches_gateway,
+            fitness: own.fitness,
             effective_priority: rank.effective_priority,
             position: rank.position,
-            no_preempt_reason: own.no_preempt_reason,
             starting: context.node.readiness.is_starting(context.now),
-            reached_backends: reach::count_reached_backends(self.settings(), context),
-            backends_reached_ago: reach::backends_reached_ago(self.settings(), context),
-            neighbour: own.reach.neighbour,
-            path: own.path.verdict_on(reported_holder),
+            neighbour: own.neighbours.neighbour,
+            path: path.map_or(Verdict::Unknown, |result| result.verdict),
+            path_may_serve: path.is_some_and(|result| result.may_serve),
+            has_answered: own.path.has_answered,
+            is_marked: own.path.is_marked(),
+            is_full: context.node.paths.host.full_vips.contains(&self.id()),
             in_ring: self.is_in_ring(),
             draining_connections: self
                 .draining_connections()
@@ -742,7 +741,7 @@ impl VipInstance {
             ),
             (
                 candidate.candidacy,
-                candidate.no_preempt_reason,
+                candidate.fitness,
                 self.hand_over_refusal
                     .map(|hand_over_refusal| hand_over_refusal.reason),
             ),
@@ -752,10 +751,9 @@ impl VipInstance {
                 self.draining_connections().is_some(),
             ),
             (
-                candidate.reach.neighbour.is_some(),
-                candidate.path.failure,
-                candidate.lasting_disadvantage(),
-                candidate.suspended_move(),
+                candidate.neighbours.neighbour.is_some(),
+                candidate.path.is_marked(),
+                candidate.disadvantage.tests.len(),
             ),
         )
     }
@@ -764,7 +762,7 @@ impl VipInstance {
     /// the VIP. That is `now` if its state isn't stable.
     pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
-            && self.candidate.is_stable(self.state())
+            && self.candidate.is_stable(context)
             && self.hand_over_refusal.is_none()
             && (self.addition.is_none() || !self.is_holding())
             && self.presence.leaving_since().is_none()
@@ -781,13 +779,13 @@ impl VipInstance {
     }
 
     /// When [`VipInstance::update`] is due even if nothing happens.
-    pub(crate) fn deadline(&self, now: Time) -> Option<Time> {
+    pub(crate) fn deadline(&self, context: &Context<'_>) -> Option<Time> {
         [
             self.election.deadline(),
             self.addition
                 .as_ref()
                 .and_then(|addition| addition.election.deadline()),
-            self.candidate.deadline(now),
+            self.candidate.deadline(context),
             self.ring_view.deadline,
             self.defends_at,
         ]

@@ -249,7 +249,7 @@ impl Presence {
                 let has_moved = matches!(self, Self::Draining(_));
                 let age = now.since(drain.since);
                 let is_late = has_moved && (!vip.has_local_ports() || age >= vip.drain_timeout);
-                cuts.services = if vip.has_service {
+                cuts.services = if vip.has_service() {
                     drain.expired.len() == context.node.settings.services.len()
                 } else {
                     is_late
@@ -292,7 +292,7 @@ impl Drain {
         if facts.holder.is_some() && !facts.lacks_network() {
             self.ends_at = None;
         }
-        if !facts.vip.has_service {
+        if !facts.vip.has_service() {
             return;
         }
         let services = context.node.configured_services();

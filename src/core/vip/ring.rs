@@ -97,7 +97,7 @@ pub(super) struct RingRole {
     /// This node's kernel has the addresses without a hold.
     pub(super) is_hidden: bool,
     pub(super) is_candidate: bool,
-    /// Another candidate serves clients better.
+    /// Another candidate has fewer faults.
     pub(super) is_worse: bool,
     /// This node may be worse than another, or isn't measured yet. It keeps its share of the
     /// clients if it has one, but doesn't get one.
@@ -316,20 +316,11 @@ impl RingView {
             return false;
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.
-        let faults = |failed_checks: u8, listeners| {
-            let failed_checks = vip.has_local_ports().then_some(failed_checks);
-            (failed_checks, vip.has_full_port(listeners))
-        };
-        let own = faults(role.failed_checks, &node.paths.host.listeners);
-        let is_better = |other: &Other<'_>| {
-            let member = members.get(other.id);
-            member.is_some_and(|member| {
-                faults(
-                    other.vip.failed_checks,
-                    &member.advertisement().extension.listeners,
-                ) < own
-            })
-        };
+        let own = (
+            role.failed_checks,
+            node.paths.host.full_vips.contains(&vip.id),
+        );
+        let is_better = |other: &Other<'_>| (other.vip.failed_checks, other.vip.is_full) < own;
         let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {
             // If no other node serves, a worse holder is better than none. A holder announces its

@@ -127,7 +127,7 @@ impl Notification {
     /// the control loop, 100 ms at most.
     fn is_urgent(&self) -> bool {
         match self {
-            Self::Health(HealthReport::Backend(result)) => result.repeated_at.is_none(),
+            Self::Health(HealthReport::Backend(result)) => !result.is_repeated,
             Self::Health(HealthReport::Lookup(result)) => result.has_changed,
             Self::Gossip(gossip::Report::Traffic { .. }) => false,
             _ => true,
@@ -269,14 +269,15 @@ mod tests {
     #[test]
     fn a_repeated_health_result_does_not_wake_the_driver() {
         let (sender, inbox) = inbox().unwrap();
-        for (repeated_at, wakes) in [(Some(std::time::Instant::now()), false), (None, true)] {
+        for (is_repeated, wakes) in [(true, false), (false, true)] {
             let backend = chinthe_core::BackendId(1);
             let outcome = Ok(std::time::Duration::ZERO);
             let result = chinthe_health::HealthCheckResult {
                 backend,
                 address: None,
                 outcome,
-                repeated_at,
+                began_at: std::time::Instant::now(),
+                is_repeated,
             };
             sender.send(Notification::Health(HealthReport::Backend(result)));
             assert_eq!(rustix::io::read(&inbox, &mut [0; 8]).is_ok(), wakes);

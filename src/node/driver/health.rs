@@ -161,7 +161,8 @@ pub(super) fn read_health_check(
     let HealthCheckResult {
         backend: id,
         address,
-        repeated_at,
+        began_at,
+        is_repeated,
         ..
     } = *result;
     let (service, backend) = core.backend(id)?;
@@ -181,18 +182,21 @@ pub(super) fn read_health_check(
         }
     }
     let failure = result.outcome.clone().err();
-    Some(match repeated_at {
-        None => Input::HealthChecked {
+    let age = began_at.elapsed();
+    Some(if is_repeated {
+        Input::HealthRepeated {
             backend: id,
             address,
             failure,
-        },
-        Some(at) => Input::HealthRepeated {
+            at: clock::now() - age,
+        }
+    } else {
+        Input::HealthChecked {
             backend: id,
             address,
             failure,
-            at: clock::now() - at.elapsed(),
-        },
+            age,
+        }
     })
 }
 
@@ -265,6 +269,8 @@ pub(super) fn read_lookup(result: LookupResult, core: &Core) -> Option<Input> {
 pub(super) fn read_check(
     id: CheckId,
     outcome: &Result<(), CommandFailure>,
+    began_at: std::time::Instant,
+    is_extra: bool,
     config: &Config,
     report: &mut Reporter,
 ) -> Option<Input> {
@@ -285,6 +291,8 @@ pub(super) fn read_check(
         _ => Input::CommandChecked {
             check: id,
             failure: outcome.clone().err(),
+            age: began_at.elapsed(),
+            is_extra,
         },
     })
 }

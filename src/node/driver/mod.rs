@@ -558,16 +558,28 @@ impl Driver {
             HealthReport::Backend(result) => {
                 let input = health::read_health_check(&result, core, report);
                 self.handle_all(Vec::from_iter(input));
-                if result.repeated_at.is_none() {
+                if !result.is_repeated {
                     self.health.follow_verdict(result.backend, &self.core);
                 }
                 return;
             }
             HealthReport::Agent(agent) => health::read_agent(agent, core, report),
             HealthReport::Lookup(result) => health::read_lookup(result, core),
-            HealthReport::Command { check, outcome } => {
+            HealthReport::Command {
+                check,
+                outcome,
+                began_at,
+                is_extra,
+            } => {
                 let from = core.check_result(check).verdict;
-                let input = health::read_check(check, &outcome, &self.node.config, report);
+                let input = health::read_check(
+                    check,
+                    &outcome,
+                    began_at,
+                    is_extra,
+                    &self.node.config,
+                    report,
+                );
                 self.handle_all(Vec::from_iter(input));
                 if from != self.core.check_result(check).verdict {
                     self.network.mark_values_outdated();
@@ -578,13 +590,15 @@ impl Driver {
             HealthReport::EmptyFile { check } => {
                 // An empty check file keeps the last result, even one from before an upgrade. If
                 // there is no result yet, the check passes.
-                if core.check_result(check).verdict == core::Verdict::Unknown {
-                    self.handle_health(HealthReport::Command {
+                let Some(number) = core.check_result(check).number else {
+                    return self.handle_health(HealthReport::Command {
                         check,
                         outcome: Ok(()),
+                        began_at: std::time::Instant::now(),
+                        is_extra: false,
                     });
-                }
-                return;
+                };
+                Some(Input::FileChecked { check, number })
             }
             HealthReport::Notified { change, failure } => {
                 return self.health.handle_notified(&change, failure);
@@ -608,6 +622,7 @@ impl Driver {
         let target = overrides::check(&self.core, &self.node, request)?;
         let now = clock::now();
         overrides::check_spares(&self.core, &self.node, request, now)?;
+        overrides::check_move(&self.core, &self.node, &target, request, now)?;
         for setting in &request.settings {
             let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
             self.core.record(
@@ -711,6 +726,7 @@ impl Driver {
             Output::BackendChanged { backend, change } => {
                 self.report.report_verdict(backend, change, &self.core);
             }
+            Output::RunCheck { check } => self.health.checks.run_now(check),
             Output::CheckBackend { backend } => self.health.checks.check_now(backend),
             Output::PauseHealthChecks { backend, pause } => {
                 self.health.checks.pause(backend, pause);

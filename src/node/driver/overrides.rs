@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::gossip_keys::wall_clock;
+use crate::report::describe_faults;
 use crate::setup::Node;
 use chinthe_config::{Vip, did_you_mean};
-use chinthe_core::{AdminState, Core, Override, OverrideTarget, OverrideValue, Time};
+use chinthe_core::{
+    AdminState, Core, MemberId, MoveRefusal, Override, OverrideTarget, OverrideValue, Time,
+};
 use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_report::status::{describe_shortage, list};
-use chinthe_wire::member_id;
+use chinthe_wire::{member_id, vip_id};
 
 /// Checks that the names in an override request exist. Returns the override's target; for a VIP in
 /// a group that is the group's leader.
@@ -66,8 +69,8 @@ pub(super) fn check_spares(
         .chain([&**name])
         .map(member_id)
         .collect();
-    let spares = core.spares(now);
-    let refuse = |reason, may_pass| Err(OverrideRefused::NodeNeeded { reason, may_pass });
+    let spares = core.order(now);
+    let refuse = |reason, may_pass| Err(OverrideRefused::Harmful { reason, may_pass });
     for vip in core.vips() {
         let is_served =
             core.holder(vip.id(), now).is_some() || spares.would_serve(vip.id(), &[]).is_ok();
@@ -77,14 +80,17 @@ pub(super) fn check_spares(
                 drained.iter().map(|node| format!("`{node}`")),
                 ", ",
             );
+            let next = spares.next_holder(vip.id(), &without);
+            let next = next.map(|id| format!(" (that is `{}`)", name_of(id, core, node)));
             let reason = format!(
-                "`{}` would not be served without `{name}`{drained}: {}",
+                "`{}` would not be served without `{name}`{drained}: {}{}",
                 vip.name(),
-                describe_shortage(shortage)
+                describe_shortage(shortage),
+                next.unwrap_or_default()
             );
             return refuse(
                 reason,
-                has_returning_node(core, name)
+                has_returning_node(core, |other| other != name)
                     || spares.has_starting_node(&without)
                     || spares.has_unchecked_node(&without),
             );
@@ -96,12 +102,75 @@ pub(super) fn check_spares(
     Ok(())
 }
 
+/// Refuses a `move` unless its destination would then be the first node in the order. `target` is the
+/// result of [`check`].
+pub(super) fn check_move(
+    core: &Core,
+    node: &Node,
+    target: &OverrideTarget,
+    request: &OverrideRequest,
+    now: Time,
+) -> Result<(), OverrideRefused> {
+    let (OverrideTarget::Vip { vip }, Some(OverrideSetting::Holder(Some(name)))) =
+        (target, request.settings.last())
+    else {
+        return Ok(());
+    };
+    let id = vip_id(vip);
+    let destination = member_id(name);
+    let Err(refusal) = core.order(now).check_move(id, destination) else {
+        return Ok(());
+    };
+    let reason = match refusal {
+        MoveRefusal::NotEligible if !core.is_present(destination, now) => {
+            "it doesn't run".to_owned()
+        }
+        MoveRefusal::NotEligible if core.overrides().node(name, now) != AdminState::Ready => {
+            format!("an operator drains it; `chinthe ready --node {name}` ends that")
+        }
+        MoveRefusal::NotEligible => "it can't hold the VIP now".to_owned(),
+        MoveRefusal::Unchecked => "its ports are not checked yet".to_owned(),
+        MoveRefusal::MoreFaults(first) => {
+            let faults = describe_faults(&core.faults(id, destination, now), &node.config);
+            format!(
+                "it has more faults than `{}`{}",
+                name_of(first, core, node),
+                list(": ", faults.into_iter(), "; ")
+            )
+        }
+        MoveRefusal::LowerPriority(first) => format!(
+            "`{}` would still have a higher priority, by the weights in `track` or as the address owner",
+            name_of(first, core, node)
+        ),
+    };
+    let advertised = if *name == node.identity.name {
+        core.advertised(id, now)
+    } else {
+        core.members().advertised(destination, id).copied()
+    };
+    let is_starting =
+        core.is_present(destination, now) && advertised.is_some_and(|vip| vip.starting);
+    Err(OverrideRefused::Harmful {
+        reason: format!("`{vip}` can't move to `{name}`: {reason}"),
+        may_pass: refusal == MoveRefusal::Unchecked
+            || is_starting
+            || has_returning_node(core, |node| node == name),
+    })
+}
+
+/// The name of this node or of a running member.
+fn name_of<'a>(id: MemberId, core: &'a Core, node: &'a Node) -> &'a str {
+    core.members()
+        .get(id)
+        .map_or(&node.identity.name, |member| member.name())
+}
+
 /// Whether the drain of a node has just ended. Its checks may still have their results from the
 /// operator's work there.
-fn has_returning_node(core: &Core, except: &str) -> bool {
+fn has_returning_node(core: &Core, counts: impl Fn(&str) -> bool) -> bool {
     const RETURN_MILLISECONDS: u64 = 20_000;
     core.overrides().iter().any(|(target, entry)| {
-        matches!(target, OverrideTarget::Node { node } if node != except)
+        matches!(target, OverrideTarget::Node { node } if counts(node))
             && entry.value == OverrideValue::State(AdminState::Ready)
             && !entry.is_tombstone()
             && wall_clock().abs_diff(entry.stamp.milliseconds) < RETURN_MILLISECONDS

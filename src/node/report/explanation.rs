@@ -4,6 +4,7 @@
 //! reasons.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Candidacy, Cause, CheckResult, Contribution, Core, MemberId, MemberState, Quorum, Rank, Reason,
+    Cause, CheckResult, Contribution, Core, MemberId, MemberState, Quorum, Rank, Reason, Test,
     Time, Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
@@ -62,11 +63,15 @@ impl Explainer<'_> {
             Reverse((Some(view.id) == holder, view.is_eligible(), rank))
         });
         let holder = holder.and_then(|id| views.iter().find(|view| view.id == id));
+        let rank = |view: &CandidateView<'_>| Rank::advertised(&view.advertised, view.address);
         let best = views
             .iter()
             .filter(|view| view.is_eligible())
-            .min_by_key(|view| Reverse(view.priority()));
-        let best = best.map_or("", |view| view.name);
+            .max_by_key(|view| rank(view));
+        let better = best.filter(|best| {
+            holder.is_some_and(|holder| rank(best).compare_merit(rank(holder)).is_gt())
+        });
+        let better = better.map(|view| view.name);
         let mut candidates: Vec<status::Candidate> = views
             .iter()
             .enumerate()
@@ -76,7 +81,7 @@ impl Explainer<'_> {
                 eligible: view.is_eligible(),
                 in_ring: view.advertised.in_ring && view.state <= MemberState::Suspect,
                 draining_connections: view.advertised.draining_connections,
-                explanation: Some(self.explain(vip, view, place, holder, best)),
+                explanation: Some(self.explain(vip, view, place, holder, better)),
             })
             .collect();
         candidates
@@ -170,8 +175,13 @@ impl Explainer<'_> {
         view: &CandidateView<'_>,
         place: usize,
         holder: Option<&CandidateView<'_>>,
-        best: &str,
+        better: Option<&str>,
     ) -> Explanation {
+        let fitness = view.advertised.fitness;
+        let mut faults = describe_faults(&self.core.faults(vip.id, view.id, self.now), self.config);
+        if fitness.has_hidden_fault {
+            faults.push("other nodes could not reach the services through it (`chinthe move` tries it again)".into());
+        }
         let (mut reason, of_policy) = match self.why_not_eligible(vip, view) {
             Some(text) => (text, None),
             None => {
@@ -180,35 +190,23 @@ impl Explainer<'_> {
                     .reason(vip.id, view.id, self.now)
                     .unwrap_or((Reason::Pending, Duration::ZERO));
                 (
-                    reason_text(reason, delay, vip, view, holder, best),
+                    reason_text(reason, delay, vip, view, holder, better),
                     Some(reason),
                 )
             }
         };
         let takes_over = of_policy.is_some_and(Reason::is_brief);
 
-        let base_priority = if !view.is_comparable {
-            view.priority()
-        } else if self.config.cluster.is_witness(view.name) {
-            1
-        } else {
-            vip.priority.value_on(view.name)
-        };
+        if view.is_eligible() {
+            reason += &status::list("; its faults: ", faults.into_iter(), ", ");
+        }
+        let base_priority = fitness.base_priority;
         let tracks = self.tracks(vip, view);
-        let expected = Candidacy::new(
-            base_priority,
-            tracks.iter().map(|(_, _, contribution)| *contribution),
-        );
-        if !view.is_comparable {
+        if !view.is_comparable && of_policy != Some(Reason::OtherFile) {
             reason = format!(
                 "{reason}; its configuration differs from that of `{}`",
                 self.identity.name
             );
-        } else if view.is_eligible() && view.priority() < expected.effective_priority {
-            reason += "; it reaches fewer backends than another node, which lowers its priority";
-        }
-        if self.core.suspended_move(vip.id) == Some(view.id) {
-            reason += "; the move to it is suspended because of a fault there";
         }
         let contributions = tracks.into_iter().filter_map(|(track, _, contribution)| {
             let Contribution::Points(points @ (..=-1 | 1..)) = contribution else {
@@ -219,11 +217,22 @@ impl Explainer<'_> {
                 points,
             })
         });
+        let mut contributions: Vec<_> = contributions.collect();
+        let raise =
+            (i32::from(view.priority()) - i32::from(base_priority)).saturating_sub(fitness.points);
+        if fitness.is_destination && raise > 0 {
+            contributions.push(status::Contribution {
+                name: "move".into(),
+                points: raise,
+            });
+        }
         Explanation {
             place,
+            faults: fitness.all_faults(),
             base_priority,
-            contributions: contributions.collect(),
+            contributions,
             reason,
+            is_destination: fitness.is_destination,
             takes_over,
         }
     }
@@ -293,6 +302,11 @@ impl Explainer<'_> {
             | Cause::Priority
             | Cause::Moved
             | Cause::PathFailed
+            | Cause::GatewaySilent
+            | Cause::NoDefaultRoute
+            | Cause::NoListener
+            | Cause::NoBackend
+            | Cause::CheckFailed
             | Cause::AddressesReplaced
             | Cause::HoldExpired => format!("it can't hold the VIP now ({})", cause.as_str()),
         }
@@ -322,53 +336,74 @@ impl Explainer<'_> {
     }
 }
 
-/// Puts the policy's `reason` for a candidate into words. `delay` is the remaining time of a
-/// failback delay. `best` is the name of the eligible node with the highest priority.
+/// Puts the first few faults of a node into words.
+pub(crate) fn describe_faults(faults: &[Test], config: &Config) -> Vec<String> {
+    const MOST_NAMED: usize = 4;
+    let describe = |test: &Test| {
+        Some(match *test {
+            Test::Gateway(_) => "its gateway doesn't answer".to_owned(),
+            Test::DefaultRoute(_) => "it has no default route".to_owned(),
+            Test::Listener(address) => format!("no program listens at {address}"),
+            Test::Port(_, address) => format!("port {} is closed", address.port()),
+            Test::Service(id) => {
+                let service = config.services.iter().find(|service| service.id == id)?;
+                format!("`{}` has no usable backend", service.name)
+            }
+            Test::Check(id) => {
+                let check = config.checks.iter().find(|check| check.id == id)?;
+                format!("the check `{}` fails", check.name)
+            }
+        })
+    };
+    let texts: BTreeSet<String> = faults.iter().filter_map(describe).collect();
+    texts.into_iter().take(MOST_NAMED).collect()
+}
+
+/// Puts the policy's `reason` for a candidate into words. `delay` is the remaining time of its wait.
+/// `better` is the name of the first node in the order, unless that is the holder.
 fn reason_text(
     reason: Reason,
     delay: Duration,
     vip: &config::Vip,
     view: &CandidateView<'_>,
     holder: Option<&CandidateView<'_>>,
-    best: &str,
+    better: Option<&str>,
 ) -> String {
     let (name, priority) = holder.map_or(("", 0), |holder| (holder.name, holder.priority()));
+    let seconds = delay.as_secs();
     match reason {
-        Reason::Holds => "no other node that can hold the VIP has a higher priority".into(),
-        Reason::HoldsOutranked => {
-            format!("it keeps the VIP for now, although `{best}` has a higher priority")
-        }
-        Reason::HoldsPinned => "an operator has moved the VIP to it".into(),
+        Reason::Holds => match better {
+            Some(better) => format!("it keeps the VIP for now, although `{better}` is better"),
+            None if view.advertised.fitness.is_destination => "an operator has moved the VIP to it".into(),
+            None => "no other node has fewer faults, or as few and a higher priority".into(),
+        },
+        Reason::MoreFaults => format!("it has more faults than `{name}`"),
         Reason::Vacant => "it is a candidate, and the election is not over".into(),
         Reason::AddressAnswered => {
             "it waits, because another machine still answers for the address".into()
         }
-        Reason::PinnedElsewhere => format!("an operator has moved the VIP to `{name}`"),
+        Reason::MovedElsewhere => format!("an operator has moved the VIP to `{name}`"),
         Reason::LowerPriority => format!("its priority is lower than that of `{name}`, {priority}"),
         Reason::EqualPriority => {
             format!("its priority is the same as that of `{name}`, which holds the VIP")
         }
         Reason::NoPreempt => {
-            format!("`preempt = false`: it takes the VIP only when `{name}` can't hold it")
+            format!("`preempt = false`: it takes the VIP only when `{name}` can't hold it, or has more faults")
         }
         Reason::PreemptDelay => {
             let delay = duration_text(vip.preempt_delay.value_on(view.name));
-            format!("it takes over when it has been a candidate for {delay} (`preempt_delay`)")
+            format!("it takes over in {seconds} s, when it has been better for {delay} (`preempt_delay`)")
         }
-        Reason::PathFailed => {
-            "other nodes could not reach the services through it; `chinthe move` tries it again"
-                .into()
+        Reason::OtherFile => {
+            format!("its configuration differs from that of `{name}`, so it takes the VIP only if that node fails")
         }
         Reason::Recovering => {
-            "it has just recovered, or may be losing its network; it waits for a few health checks"
+            "its link has just returned, or it may be losing its network; it waits for a few health checks"
                 .into()
         }
-        Reason::FewerServices => "it has backends for fewer services than another node".into(),
-        Reason::GatewaySilent => {
-            "its gateway doesn't answer, and that of another node does; check its routes".into()
+        Reason::CheckFailed => {
+            format!("it fails a tracked check that `{name}` passes, so the priority decides instead of the faults")
         }
-        Reason::NoDefaultRoute => "it has no default route, and another node has one".into(),
-        Reason::CheckFailed => "a tracked check fails there, and passes on another node".into(),
         Reason::BackendsUnconfirmed => {
             format!(
                 "it would use other backends than `{name}`; it waits for `rise` or `fall` health checks"
@@ -383,23 +418,11 @@ fn reason_text(
         Reason::NoMajority => {
             "it would get no majority: it reaches too few voters, or these have just started".into()
         }
-        Reason::BackendsCompared => {
-            format!(
-                "`{name}` has lost its backends, and waits for proof that this node reaches them"
-            )
-        }
-        Reason::PortClosed => {
-            "a port is closed on it, and open on another node; check its firewall and its program"
-                .into()
-        }
+        Reason::AwaitsProof => format!("`{name}` fails a test, and waits for proof that this node passes it"),
+        Reason::NoProof => format!("it can't be tested for the fault of `{name}`, and may have it, too"),
         Reason::PortUnchecked => "another node is checking its ports".into(),
-        Reason::FailbackDelayed => {
-            let until = Timestamp::now()
-                .checked_add(delay)
-                .unwrap_or(Timestamp::MAX);
-            format!(
-                "the failback is delayed until {until:.0}, because this node has lost the VIP repeatedly"
-            )
+        Reason::BackOff => {
+            format!("it takes over in {seconds} s; the failback is delayed because it has lost the VIP repeatedly")
         }
         Reason::BetterNodeExpected => {
             format!("`{name}` waits a moment for a still better node, which may be starting")

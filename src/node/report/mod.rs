@@ -14,6 +14,8 @@ pub(crate) mod systemd;
 mod throttle;
 mod traffic;
 
+pub(crate) use self::explanation::describe_faults;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

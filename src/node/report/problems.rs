@@ -474,22 +474,8 @@ impl Search<'_> {
     /// Finds the members that would get the VIP back if they had not lost it repeatedly.
     fn in_failbacks(&mut self, vip: &VipInstance) {
         let Snapshot { core, now, .. } = self.snapshot;
-        let priority_of = |holder| {
-            core.members()
-                .advertised(holder, vip.id())
-                .map_or(vip.candidacy().effective_priority, |theirs| {
-                    theirs.effective_priority
-                })
-        };
-        for (id, member) in core.members().alive_or_suspect(*now) {
-            let is_better = || {
-                member.advertised(vip.id()).is_some_and(|theirs| {
-                    theirs.state != VipState::Initialize
-                        && theirs.effective_priority
-                            > core.holder(vip.id(), *now).map_or(0, priority_of)
-                })
-            };
-            if vip.damping().delayed_until(id, *now).is_some() && is_better() {
+        for (id, _) in core.backed_off(vip.id(), *now) {
+            if let Some(member) = core.members().get(id) {
                 self.found.push(Problem::HandBackDelayed {
                     vip: vip.name().into(),
                     member: member.name().into(),
@@ -613,7 +599,8 @@ impl Search<'_> {
                 .track
                 .iter()
                 .any(|track| track.what == Tracked::Service(service.id));
-            is_tracked || !vip.has_service && vip.local_ports.is_empty() && vip.track.is_empty()
+            is_tracked
+                || vip.services.is_empty() && vip.local_ports.is_empty() && vip.track.is_empty()
         };
         let exists = |at: &SocketAddr| {
             at.ip().is_unspecified()

@@ -229,7 +229,7 @@ impl Snapshot {
     pub(super) fn missing_spares(&self) -> BTreeMap<String, MissingSpare> {
         let config = &self.node.config;
         let cluster = &config.cluster;
-        let spares = self.core.spares(self.now);
+        let spares = self.core.order(self.now);
         let may_hold = |name: &&String| !cluster.is_witness(name);
         let is_single = self.all_nodes().iter().filter(may_hold).count() < 2;
         let drained = self.drained_nodes();
@@ -447,10 +447,13 @@ impl Snapshot {
                 promised_to,
             }
         });
-        let damped = core.members().iter().filter_map(|(id, member)| {
-            let until = election.damping().delayed_until(id, now)?;
-            Some((member.name().to_owned(), until.since(now).as_secs() + 1))
-        });
+        let damped = core
+            .backed_off(vip.id, now)
+            .into_iter()
+            .filter_map(|(id, until)| {
+                let member = core.members().get(id)?;
+                Some((member.name().to_owned(), until.since(now).as_secs() + 1))
+            });
         let holder = core.holder(election.id(), now);
         // The trace id is derived from the VIP's term, so every node shows the same one.
         let trace = holder.map(|_| {

@@ -613,6 +613,7 @@ mod tests {
             let (backend, address) = (backend.id(), backend.endpoints()[0].address());
             core.handle(
                 Input::HealthChecked {
+                    age: Duration::ZERO,
                     backend,
                     address,
                     failure: None,
@@ -658,6 +659,7 @@ mod tests {
         let id = core.services()[0].backends()[0].id();
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend: id,
                 address: Some(backend),
                 failure: None,

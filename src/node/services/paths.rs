@@ -11,13 +11,13 @@ use super::ports::{Ports, Sample};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
-use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Source, Way};
-use chinthe_core::{
-    Core, Holder, Input, ListenerState, PathFailure, PortId, Reason, ServiceId, Time, VipId,
+use chinthe_core::paths::{
+    Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
 };
+use chinthe_core::{Core, Holder, Input, ListenerState, PortId, ServiceId, Test, Time, VipId};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
-use chinthe_privileged::probes::tcp_listeners;
+use chinthe_privileged::probes::{last_served, tcp_listeners};
 use chinthe_proxy::Proxy;
 use chinthe_report::status::{
     CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
@@ -32,6 +32,8 @@ const HOST_INTERVAL: Duration = Duration::from_secs(1);
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 /// How often the guard is asked for the clients at `local_ports` while a check of this node fails.
 const WATCH_INTERVAL: Duration = Duration::from_millis(80);
+/// How often the open connections are searched for a served client while no port of a VIP answers.
+const ACTIVITY_INTERVAL: Duration = Duration::from_millis(250);
 /// How often the firewall's chains are read while a check of this node fails.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -46,6 +48,9 @@ pub(crate) struct Paths {
     pub(crate) dropping_chains: Vec<String>,
     search_due: Time,
     chains_due: Time,
+    activity_due: Time,
+    /// The bytes that each service had sent to clients at the last of these searches.
+    sent_bytes: BTreeMap<ServiceId, u64>,
     ports: Ports,
     /// The ports of this node whose checks fail, such as `80/tcp`.
     failing_ports: Excerpt<String>,
@@ -86,10 +91,12 @@ impl Paths {
             };
             let listeners = self.ports.update(sample, config, now);
             self.lacks_listener = listeners
+                .0
                 .values()
                 .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
+                full_vips: self.ports.full_vips(&listeners, config),
                 listeners,
                 other_address: other_address(config, identity.address),
                 ..try_routes(core, config)
@@ -102,19 +109,64 @@ impl Paths {
             // Ignore clients on this machine: they don't prove that the firewall lets remote
             // clients in.
             let clients = proxy.watch_clients(is_watched).into_iter();
-            let remote = clients.filter(|(_, client, at)| {
-                *client != at.ip() && source_for(*client) != Some(*client)
-            });
-            let local = local_ports
-                .into_iter()
-                .map(|at| PortId::new(ServiceId::default(), at));
-            let served = remote
-                .map(|(service, _, at)| PortId::new(service, at))
-                .chain(local)
-                .collect();
-            inputs.push(Input::Clients(Clients { total, served }));
+            let remote = clients.filter(|(_, client, at)| *client != at.ip() && is_remote(*client));
+            let remote = remote.map(|(service, _, at)| (service, at));
+            let local = local_ports.into_iter().map(|at| (ServiceId::default(), at));
+            let silent: BTreeSet<IpAddr> = core.silent_addresses().collect();
+            let mut report = Clients {
+                total,
+                served: BTreeSet::new(),
+                last_served: self.read_activity(&silent, config, proxy, now),
+            };
+            for (service, at) in remote.chain(local) {
+                report.served.insert(PortId::new(service, at));
+                if silent.contains(&at.ip()) {
+                    report.last_served.insert(at.ip(), Duration::ZERO);
+                }
+            }
+            inputs.push(Input::Clients(report));
         }
         inputs
+    }
+
+    /// How long ago an open connection or a UDP session was served at each of the `silent` addresses.
+    fn read_activity(
+        &mut self,
+        silent: &BTreeSet<IpAddr>,
+        config: &Config,
+        proxy: &Proxy,
+        now: Time,
+    ) -> BTreeMap<IpAddr, Duration> {
+        if silent.is_empty() {
+            self.sent_bytes.clear();
+        }
+        if silent.is_empty() || now < self.activity_due {
+            return BTreeMap::new();
+        }
+        self.activity_due = now + ACTIVITY_INTERVAL;
+        let mut ages = last_served(silent, is_remote).unwrap_or_default();
+        // The clients of these services have no socket. Their counters don't tell the VIPs apart.
+        let services = config.services.iter().filter(|service| {
+            service.transport == config::Transport::Udp
+                || service.forward == config::Forward::Kernel
+        });
+        let counters = LazyCell::new(|| proxy.service_counters());
+        for service in services {
+            let sent = counters
+                .get(&service.id)
+                .map_or(0, |counters| counters.bytes_to_clients);
+            let before = self.sent_bytes.insert(service.id, sent);
+            if before.is_some_and(|before| before < sent) {
+                let is_served = |ip: &&IpAddr| addresses_at(**ip, &service.listen).next().is_some();
+                ages.extend(
+                    silent
+                        .iter()
+                        .filter(is_served)
+                        .map(|ip| (*ip, Duration::ZERO)),
+                );
+            }
+        }
+        ages
     }
 
     /// Whether the guard has to record the clients at `local_ports`, if an order about that is due.
@@ -190,42 +242,38 @@ impl Paths {
                     })
                 }),
         );
-        problems.extend(core.vips().iter().filter_map(|vip| {
-            Some(match vip.path_failure()? {
-                PathFailure::Unresolved => Problem::PathFails {
-                    fault: PathFault::Unresolved {
-                        vip: vip.name().into(),
-                    },
-                },
-                PathFailure::Avoided => Problem::PathAvoided {
-                    vip: vip.name().into(),
-                },
-            })
-        }));
         for vip in core.vips() {
-            let faults = [
-                vip.misses_spread_packets().then(|| PathFault::Spreading {
-                    vip: vip.name().into(),
+            let name = || vip.name().to_owned();
+            if vip.is_marked() {
+                problems.push(Problem::PathAvoided { vip: name() });
+            }
+            // A closed port is reported by the node that checks it. Backends and checks have
+            // problems of their own.
+            let own = vip.own_failures().iter().filter_map(|test| match *test {
+                Test::Gateway(id) if id == vip.id() => Some(PathFault::Gateway { vip: name() }),
+                Test::DefaultRoute(ip) if vip.addresses().contains(&ip) => {
+                    Some(PathFault::DefaultRoute { vip: name() })
+                }
+                Test::Listener(address)
+                    if vip.addresses().contains(&address.ip())
+                        && !core.paths().is_failing(own_port(None, address)) =>
+                {
+                    Some(PathFault::NoListener {
+                        vip: name(),
+                        address,
+                    })
+                }
+                _ => None,
+            });
+            let mut faults: Vec<_> = own.collect();
+            faults.dedup();
+            if vip.misses_spread_packets() {
+                faults.push(PathFault::Spreading {
+                    vip: name(),
                     mtu: vip.blocked_mtu(),
-                }),
-                match vip.lasting_disadvantage() {
-                    Some(Reason::NoDefaultRoute) => Some(PathFault::DefaultRoute {
-                        vip: vip.name().into(),
-                    }),
-                    Some(Reason::GatewaySilent) => Some(PathFault::Gateway {
-                        vip: vip.name().into(),
-                    }),
-                    // The other reasons are reported elsewhere: a closed port by the node that
-                    // checks it, and failing backends as problems of their own.
-                    Some(_) | None => None,
-                },
-            ];
-            problems.extend(
-                faults
-                    .into_iter()
-                    .flatten()
-                    .map(|fault| Problem::PathFails { fault }),
-            );
+                });
+            }
+            problems.extend(faults.into_iter().map(|fault| Problem::PathFails { fault }));
         }
         problems.extend(
             self.full_table
@@ -250,10 +298,11 @@ fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
         .iter()
         .flat_map(|vip| &vip.local_ports)
         .map(|port| (ServiceId::default(), *port, "tcp"));
-    let failing = of_services.chain(local).filter(|(id, port, _)| {
-        ips.iter().any(|ip| {
-            core.paths()
-                .is_failing(PortId::new(*id, (*ip, *port).into()))
+    let failing = of_services.chain(local).filter(|(id, port, protocol)| {
+        let is_failing = |port| core.paths().is_failing(port);
+        let mut addresses = ips.iter().map(|ip| SocketAddr::new(*ip, *port));
+        addresses.any(|at| {
+            is_failing(PortId::new(*id, at)) || *protocol == "tcp" && is_failing(own_port(None, at))
         })
     });
     failing
@@ -382,7 +431,7 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
 }
 
 /// Finds a source address for the path checks of each VIP address that this node has itself, as a
-/// member of the VIP's ring. Also counts the address families that have a default route.
+/// member of the VIP's ring. Also finds the addresses without a default route.
 fn try_routes(core: &Core, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All
@@ -399,7 +448,7 @@ fn try_routes(core: &Core, config: &Config) -> Host {
             .collect::<Vec<_>>()
     });
     let mut sources = BTreeMap::new();
-    let mut default_routes = BTreeSet::new();
+    let mut without_default_route = BTreeSet::new();
     for vip in config.vips.iter().filter(has_ring) {
         let addresses: Vec<IpAddr> = vip.ips().collect();
         let local = vip.path_check_settings();
@@ -415,8 +464,8 @@ fn try_routes(core: &Core, config: &Config) -> Host {
                 .routes
                 .iter()
                 .any(|route| route.prefix == 0 && route.to.is_ipv4() == ip.is_ipv4());
-            if vip.active == Active::All && (has_default_route || brings_route) {
-                default_routes.insert(ip.is_ipv4());
+            if vip.active == Active::All && !has_default_route && !brings_route {
+                without_default_route.insert(ip);
             }
             let members = core.members().iter().map(|(_, member)| member.address());
             // The route to the VIP itself is local, so ask for the source address towards a
@@ -437,7 +486,7 @@ fn try_routes(core: &Core, config: &Config) -> Host {
     }
     Host {
         sources,
-        default_routes: default_routes.len() as u8,
+        without_default_route,
         ..Host::default()
     }
 }
@@ -454,6 +503,11 @@ fn other_address(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
         .find_map(source_for)?;
     let is_link_local = matches!(own, IpAddr::V6(ip) if ip.is_unicast_link_local());
     (!is_vip(&own) && !is_link_local).then_some(own)
+}
+
+/// Whether a client is on another machine.
+fn is_remote(client: IpAddr) -> bool {
+    source_for(client) != Some(client)
 }
 
 /// The address that the kernel chooses for packets to `target`. `None` without a route.

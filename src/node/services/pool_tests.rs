@@ -48,6 +48,7 @@ fn one_backup_is_used_while_all_other_backends_are_down() {
         let address = Some(address(host));
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend,
                 address,
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
@@ -87,6 +88,7 @@ fn check(core: &mut Core, host: u8, success: bool) {
     let backend = core.services()[0].backends()[usize::from(host) - 1].id();
     core.handle(
         Input::HealthChecked {
+            age: Duration::ZERO,
             backend,
             address: Some(address(host)),
             failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
@@ -171,6 +173,7 @@ fn with_source_the_failure_of_one_server_changes_no_other_target() {
         addresses: [1, 2, 3].map(resolved).into(),
     };
     let result = |backend, host, failure| Input::HealthChecked {
+        age: Duration::ZERO,
         backend,
         address: Some(address(host)),
         failure,
@@ -226,6 +229,7 @@ fn two_backends_at_one_address_have_their_own_connections() {
             let failure = (!success).then_some(chinthe_core::CheckFailure::Refused);
             core.handle(
                 Input::HealthChecked {
+                    age: Duration::ZERO,
                     backend,
                     address,
                     failure,
@@ -259,6 +263,7 @@ fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it()
             let address = Some(address(host));
             core.handle(
                 Input::HealthChecked {
+                    age: Duration::ZERO,
                     backend,
                     address,
                     failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
@@ -290,6 +295,7 @@ fn connections_to_a_backup_are_closed_when_a_backend_before_it_returns() {
         let backend = core.services()[0].backends()[usize::from(host) - 1].id();
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend,
                 address: Some(address(host)),
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
@@ -320,6 +326,7 @@ fn with_first_and_source_unchecked_backends_keep_their_places() {
         let address = Some(address(3));
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend,
                 address,
                 failure: None,
@@ -348,6 +355,7 @@ fn backends_without_a_check_all_get_the_first_clients() {
     let address = Some(address(2));
     core.handle(
         Input::HealthChecked {
+            age: Duration::ZERO,
             backend,
             address,
             failure: None,
@@ -370,6 +378,7 @@ fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
         let address = Some(address(host));
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend,
                 address,
                 failure: None,
@@ -400,6 +409,7 @@ fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
         let address = Some(address(host));
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend: many,
                 address,
                 failure: None,
@@ -431,6 +441,7 @@ fn the_share_of_a_backend_that_is_up_again_grows_during_its_slow_start() {
         let address = Some(address(host));
         core.handle(
             Input::HealthChecked {
+                age: Duration::ZERO,
                 backend,
                 address,
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),

@@ -1,20 +1,17 @@
 //! The state of this node's own ports: which are full, and where local programs listen.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use chinthe_config::{Check, Config, Transport};
-use chinthe_core::paths::addresses_at;
-use chinthe_core::{ListenerState, ServiceId, Time};
+use chinthe_config::{Check, Config, Transport, Vip};
+use chinthe_core::{ListenerState, Listeners, ServiceId, Time, VipId, wildcard};
 use chinthe_privileged::probes::TcpListenerState;
 use chinthe_report::status::{Problem, local_port_name};
 
 /// A port counts as full for this long after it was seen so. A program that accepts slowly frees a
 /// place now and then, and a path check needs 1.8 s to fail.
 const FULL_TIME: Duration = Duration::from_millis(2500);
-/// The most ports whose state an advertisement has.
-const MAX_STATES: usize = 64;
 
 /// The measurements from which the states follow.
 pub(super) struct Sample {
@@ -31,7 +28,9 @@ pub(super) struct Sample {
 #[derive(Default)]
 pub(super) struct Ports {
     /// When each port was last full.
-    full_at: BTreeMap<u16, Time>,
+    full_at: BTreeMap<SocketAddr, Time>,
+    /// When clients last had to wait for each service, at a limit or at a full port.
+    waited_at: BTreeMap<ServiceId, Time>,
     /// When the accept queue of a service or of a local port was last full, by its name.
     overflowed_at: BTreeMap<String, Time>,
     /// The services whose clients wait at a limit, and that have accepted none since the last sample.
@@ -41,12 +40,8 @@ pub(super) struct Ports {
 
 impl Ports {
     /// Takes a sample, and returns the states that this node advertises.
-    pub(super) fn update(
-        &mut self,
-        sample: Sample,
-        config: &Config,
-        now: Time,
-    ) -> BTreeMap<u16, ListenerState> {
+    pub(super) fn update(&mut self, sample: Sample, config: &Config, now: Time) -> Listeners {
+        self.waited_at.retain(|_, at| now.since(*at) < FULL_TIME);
         self.full_at.retain(|_, at| now.since(*at) < FULL_TIME);
         self.overflowed_at
             .retain(|_, at| now.since(*at) < FULL_TIME);
@@ -56,48 +51,78 @@ impl Ports {
             .iter()
             .filter(|service| sample.blocked.contains(&service.id));
         let blocked = blocked.flat_map(|service| &service.listen);
-        let mut states: BTreeMap<_, _> = blocked
-            .map(|at| (at.port(), ListenerState::Blocked))
-            .collect();
-        for vip in config.vips.iter().filter(|_| !sample.listeners.is_empty()) {
-            let checked = [
-                vip.ips().find(IpAddr::is_ipv4),
-                vip.ips().find(IpAddr::is_ipv6),
-            ];
+        let mut states: BTreeMap<_, _> = blocked.map(|at| (*at, ListenerState::Blocked)).collect();
+        if !sample.listeners.is_empty() {
+            states.extend(self.sample_programs(&sample.listeners, config, now));
+        }
+        self.loads = sample.loads;
+        // A port that was full a moment ago may have lost its listener since.
+        for address in self.full_at.keys() {
+            let state = states.entry(*address).or_insert(ListenerState::Full);
+            if *state != ListenerState::Missing {
+                *state = ListenerState::Full;
+            }
+        }
+        Listeners(states)
+    }
+
+    /// The VIPs with a port at which new clients have to wait.
+    pub(super) fn full_vips(&self, listeners: &Listeners, config: &Config) -> BTreeSet<VipId> {
+        let full = config.vips.iter().filter(|vip| {
+            vip.services
+                .iter()
+                .any(|id| self.waited_at.contains_key(id))
+                || local_addresses(vip)
+                    .any(|at| listeners.state_at(at) == Some(ListenerState::Full))
+        });
+        full.map(|vip| vip.id).collect()
+    }
+
+    /// The states of the local programs' ports, except that full ones are only recorded. The entry of
+    /// the unspecified address stands for as many VIPs as possible, and for the node's own address.
+    fn sample_programs(
+        &mut self,
+        listeners: &[TcpListenerState],
+        config: &Config,
+        now: Time,
+    ) -> BTreeMap<SocketAddr, ListenerState> {
+        let bound: BTreeSet<SocketAddr> =
+            listeners.iter().map(|listener| listener.address).collect();
+        let is_only_at_vip =
+            |at: &SocketAddr| bound.contains(at) && !bound.contains(&wildcard(*at));
+        let mut states = BTreeMap::new();
+        for vip in &config.vips {
             let checks = config
                 .checks
                 .iter()
                 .filter(|check| vip.program_checks.contains(&check.id));
-            for port in checks.filter_map(Check::local_port) {
-                let only_at_vip = ListenerState::OnlyAtVip;
-                if vip
-                    .ips()
-                    .any(|ip| local_state(&sample.listeners, ip, port) == Some(only_at_vip))
-                {
-                    states.entry(port).or_insert(only_at_vip);
-                }
-            }
-            for &port in &vip.local_ports {
-                let state = checked
-                    .iter()
-                    .flatten()
-                    .filter_map(|ip| local_state(&sample.listeners, *ip, port))
-                    .max();
-                if state == Some(ListenerState::Full) {
-                    self.full_at.insert(port, now);
-                    self.overflowed_at.insert(local_port_name(port), now);
-                }
-                states.extend(
-                    state
-                        .max(states.get(&port).copied())
-                        .map(|state| (port, state)),
-                );
+            let ports = checks.filter_map(Check::local_port);
+            let checked = ports.flat_map(|port| vip.ips().map(move |ip| SocketAddr::new(ip, port)));
+            for address in checked.chain(local_addresses(vip)).filter(is_only_at_vip) {
+                states.insert(wildcard(address), ListenerState::OnlyAtVip);
             }
         }
-        self.loads = sample.loads;
-        states.retain(|port, _| !self.full_at.contains_key(port));
-        let full = self.full_at.keys().map(|port| (*port, ListenerState::Full));
-        full.chain(states).take(MAX_STATES).collect()
+        for address in config.vips.iter().flat_map(local_addresses) {
+            let any = wildcard(address);
+            // The kernel prefers the listener with the exact address.
+            let Some(serving) = [address, any].into_iter().find(|at| bound.contains(at)) else {
+                let serves_other_vip = states.get(&any) == Some(&ListenerState::OnlyAtVip);
+                states.insert(
+                    if serves_other_vip { address } else { any },
+                    ListenerState::Missing,
+                );
+                continue;
+            };
+            if listeners
+                .iter()
+                .any(|listener| listener.is_full && listener.address == serving)
+            {
+                self.full_at.insert(serving, now);
+                self.overflowed_at
+                    .insert(local_port_name(address.port()), now);
+            }
+        }
+        states
     }
 
     fn sample_services(&mut self, sample: &Sample, config: &Config, now: Time) {
@@ -112,10 +137,11 @@ impl Ports {
             .iter()
             .filter(|service| service.transport == Transport::Tcp)
         {
-            let overflows = full
-                .iter()
-                .any(|listener| service.listeners.contains(&listener.address));
-            if overflows {
+            let overflowing = full.iter().map(|listener| listener.address);
+            let mut addresses: Vec<_> = overflowing
+                .filter(|at| service.listeners.contains(at))
+                .collect();
+            if !addresses.is_empty() {
                 self.overflowed_at.insert(service.name.clone(), now);
             }
             let load = sample.loads.get(&service.id);
@@ -123,10 +149,17 @@ impl Ports {
             if is_at_limit && load == self.loads.get(&service.id) {
                 self.stalled.insert(service.name.clone());
             }
-            if overflows || is_at_limit || sample.crowded.contains(&service.id) {
-                self.full_at
-                    .extend(service.listen.iter().map(|at| (at.port(), now)));
+            // With `share_port` the listener has another address than the clients use.
+            let is_shared = addresses.iter().any(|at| !service.listen.contains(at));
+            if is_shared || sample.crowded.contains(&service.id) {
+                addresses.clone_from(&service.listen);
             }
+            // At a limit the kernel still answers, so that excuses no failed path check.
+            if is_at_limit || !addresses.is_empty() {
+                self.waited_at.insert(service.id, now);
+            }
+            self.full_at
+                .extend(addresses.into_iter().map(|at| (at, now)));
         }
     }
 
@@ -144,20 +177,11 @@ impl Ports {
     }
 }
 
-/// The state of a local port at an address of its VIP; `None` if it is the usual one.
-fn local_state(listeners: &[TcpListenerState], vip: IpAddr, port: u16) -> Option<ListenerState> {
-    let serves = |listener: &&TcpListenerState| {
-        addresses_at(vip, &[listener.address]).any(|at| at.port() == port)
-    };
-    let serving: Vec<_> = listeners.iter().filter(serves).collect();
-    if serving.is_empty() {
-        Some(ListenerState::Missing)
-    } else if serving.iter().any(|listener| listener.is_full) {
-        Some(ListenerState::Full)
-    } else {
-        serving
+/// Each of `local_ports` at each address of a VIP.
+fn local_addresses(vip: &Vip) -> impl Iterator<Item = SocketAddr> {
+    vip.ips().flat_map(|ip| {
+        vip.local_ports
             .iter()
-            .all(|listener| listener.address.ip() == vip)
-            .then_some(ListenerState::OnlyAtVip)
-    }
+            .map(move |port| SocketAddr::new(ip, *port))
+    })
 }

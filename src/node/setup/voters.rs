@@ -24,11 +24,13 @@ impl RunningVoters {
     /// The voters of the running node. `None` unless it has `quorum = "majority"`.
     pub(crate) fn of(config: &Config, core: &Core, now: Time) -> Option<Self> {
         let lists = core.quorum()?.known_lists(core.members(), now);
-        let spares = core.spares(now);
+        let spares = core.order(now);
         let only_nodes = core.vips().iter().filter_map(|vip| {
             let holder = core.holder(vip.id(), now)?;
             let shortage = spares.would_serve(vip.id(), &[holder]).err()?;
-            (shortage != Shortage::NoMajority).then(|| (vip.name().to_owned(), holder))
+            // During a reload, the other nodes may have the new file already.
+            let is_needed = !matches!(shortage, Shortage::NoMajority | Shortage::OtherFile);
+            is_needed.then(|| (vip.name().to_owned(), holder))
         });
         Some(Self {
             only_nodes: only_nodes.collect(),

@@ -153,7 +153,7 @@ impl From<ClientError> for ErrorReport {
                     "run this command on the node itself: no token is needed there"
                 }
                 StatusCode::CONFLICT => {
-                    "nothing has changed; `chinthe status` shows what the other nodes lack, and `--force` drains the node anyway"
+                    "nothing has changed; `chinthe explain VIP` compares the nodes, and `--force` overrides the refusal of a drain"
                 }
                 StatusCode::SERVICE_UNAVAILABLE => "see `chinthe status` and the log of that node",
                 _ => "`chinthe status` lists services, backends and nodes",

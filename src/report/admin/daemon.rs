@@ -119,10 +119,10 @@ pub enum OverrideRefused {
         chinthe_core::MAX_OVERRIDES
     )]
     TooMany,
-    /// The node may not be switched off.
+    /// The node may not be switched off, or would not be the best holder of the VIP.
     #[error("{reason}")]
-    NodeNeeded {
-        /// Which VIP needs the node, and why.
+    Harmful {
+        /// Which VIP the command would harm, and why.
         reason: String,
         /// Another node is starting, so the same request may succeed in a moment.
         may_pass: bool,

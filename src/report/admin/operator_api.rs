@@ -65,7 +65,7 @@ pub(super) async fn set_override(
         .await;
         let may_pass = matches!(
             result,
-            Some(Err(OverrideRefused::NodeNeeded { may_pass: true, .. }))
+            Some(Err(OverrideRefused::Harmful { may_pass: true, .. }))
         );
         if !may_pass || tokio::time::Instant::now() >= deadline {
             break result;
@@ -73,7 +73,7 @@ pub(super) async fn set_override(
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
     match result {
-        Some(Err(OverrideRefused::NodeNeeded { reason, .. })) => {
+        Some(Err(OverrideRefused::Harmful { reason, .. })) => {
             problem(StatusCode::CONFLICT, &reason)
         }
         Some(Ok(overrides)) => json(&overrides),

@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use super::text::{Table, clean};
 use super::{Candidate, Explanation, Member, Vip};
 
-/// The table of `chinthe explain`: each node's role for the VIP, its priority and the reason.
+/// The table of `chinthe explain`: each node's role for the VIP, its faults, its priority and the reason.
 /// `members` that aren't configured for the VIP come last.
 pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
-    let mut table = Table::new(["NODE", "ROLE", "PRIORITY", "REASON"]);
+    let mut table = Table::new(["NODE", "ROLE", "FAULTS", "PRIORITY", "REASON"]);
     let mut candidates: Vec<&Candidate> = vip.candidates.iter().collect();
     candidates.sort_by_key(|candidate| candidate.explanation.as_ref().map(|known| known.place));
     for candidate in candidates {
@@ -22,9 +22,14 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
             .explanation
             .as_ref()
             .map_or("", |explanation| &explanation.reason);
+        let faults = candidate
+            .explanation
+            .as_ref()
+            .map_or(0, |known| known.faults);
         table.row([
             candidate.node.clone(),
             role.to_owned(),
+            faults.to_string(),
             priority(candidate),
             reason.to_owned(),
         ]);
@@ -39,6 +44,7 @@ pub fn render(vip: &Vip, members: &[Member], width: usize) -> String {
         table.row([
             member.name.clone(),
             "no candidate".to_owned(),
+            "-".to_owned(),
             "-".to_owned(),
             reason,
         ]);
@@ -102,8 +108,9 @@ mod tests {
                 base_priority: 101,
                 contributions,
                 place,
+                faults: place as u8,
                 reason: reason.to_owned(),
-                takes_over: false,
+                ..Explanation::default()
             })
         };
         let vip = &mut status.vips[0];
@@ -122,10 +129,10 @@ mod tests {
         assert_eq!(
             render(&status.vips[0], &status.members, usize::MAX),
             "\
-NODE  ROLE          PRIORITY               REASON
-ha1   holder        103 = 101 + 2 (myweb)  it is the best
-ha3   no candidate  91 = 101 - 10 (myweb)  it is draining
-ha2   no candidate  -                      it is dead, and its configuration has no `vi_1`
+NODE  ROLE          FAULTS  PRIORITY               REASON
+ha1   holder        0       103 = 101 + 2 (myweb)  it is the best
+ha3   no candidate  1       91 = 101 - 10 (myweb)  it is draining
+ha2   no candidate  -       -                      it is dead, and its configuration has no `vi_1`
 "
         );
     }

@@ -392,6 +392,9 @@ pub struct Candidate {
 /// Why a node has its role and its priority for a VIP, for `chinthe explain`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Explanation {
+    /// The number of the VIP's faults on the node, such as a closed port. The fewest go first.
+    #[serde(default)]
+    pub faults: u8,
     /// The node's configured priority.
     pub base_priority: u8,
     /// What the tracked services and checks add to the node's priority now. Those that add nothing
@@ -403,6 +406,9 @@ pub struct Explanation {
     pub place: usize,
     /// Why the node holds the VIP or doesn't, as a sentence.
     pub reason: String,
+    /// An operator has moved the VIP to the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_destination: bool,
     /// The holder is about to hand the VIP to the node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub takes_over: bool,

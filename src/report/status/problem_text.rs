@@ -831,12 +831,12 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
             ),
             "compare `ip route` and `ip -6 route` on the nodes; meanwhile the others serve the clients",
         ),
-        PathFault::Unresolved { vip } => (
+        PathFault::NoListener { vip, address } => (
             vip,
             format!(
-                "`{node}` has handed `{vip}` over because its services could not be reached, and no path check has succeeded since"
+                "no program on `{node}` listens at {address}, which is in `local_ports` of `{vip}`"
             ),
-            "try the VIP as a client, and run `sudo chinthe doctor` on that node; with `forward = \"kernel\"`, its checks wait until its old connections have ended",
+            "start the program there; `ss -ltn` shows the addresses at which it listens",
         ),
         PathFault::Spreading {
             vip,
@@ -883,7 +883,8 @@ impl MissingSpare {
 pub fn describe_shortage(shortage: Shortage) -> &'static str {
     match shortage {
         Shortage::NoEligibleNode => "no node could hold the VIP",
-        Shortage::OnlyWorseNodes => "the remaining nodes could not serve all clients",
+        Shortage::OnlyWorseNodes => "the next node has a fault, or fails a tracked check",
+        Shortage::OtherFile => "the next node has another configuration file",
         Shortage::NoMajority => "no node would get a majority",
     }
 }

@@ -175,9 +175,8 @@ pub enum PathFault {
         path: CheckedPath,
         error: PathError,
     },
-    /// This node has handed a VIP over because it failed the path checks, and no check of the new
-    /// holder has succeeded since.
-    Unresolved { vip: String },
+    /// No program on this node listens at an address of a VIP, and one on another node does.
+    NoListener { vip: String, address: SocketAddr },
     /// The packets that the holder of a VIP passes on don't arrive on this node. `mtu` is this
     /// node's MTU if smaller packets do.
     Spreading { vip: String, mtu: Option<u16> },

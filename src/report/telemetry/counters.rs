@@ -139,6 +139,11 @@ fn transitions() -> Vec<Vec<&'static str>> {
             | Cause::Conflict
             | Cause::NoMajority
             | Cause::PathFailed
+            | Cause::GatewaySilent
+            | Cause::NoDefaultRoute
+            | Cause::NoListener
+            | Cause::NoBackend
+            | Cause::CheckFailed
             | Cause::AddressesReplaced => &[Backup],
             Cause::HoldExpired | Cause::GuardLost | Cause::AddressRemoved | Cause::Group => {
                 &[Backup, Initialize]

@@ -63,7 +63,6 @@ impl Pair {
             hang_timeout: Duration::from_secs(2),
             guard_runs: true,
             broadcast_sequence: Some(1),
-            usable_services: 1,
             vips: vec![VipAdvertisement {
                 vip,
                 state: VipState::Backup,
@@ -178,6 +177,7 @@ impl Pair {
         let address = Some(([192, 168, 56, 10 + number], 80).into());
         for _ in 0..5 {
             self.handle(Input::HealthChecked {
+                age: std::time::Duration::ZERO,
                 backend,
                 address,
                 failure: failure.cloned(),
@@ -213,6 +213,7 @@ impl Pair {
     fn check_address(&mut self, address: &str, failure: Option<&CheckFailure>) {
         for _ in 0..5 {
             self.handle(Input::HealthChecked {
+                age: std::time::Duration::ZERO,
                 backend: backend_id("myweb", "web1"),
                 address: address.parse().ok(),
                 failure: failure.cloned(),
@@ -545,6 +546,8 @@ fn a_check_that_fails_is_a_problem_unless_it_is_tracked_in_reverse() {
         );
         let mut pair = Pair::with(&[("[[service]]", &check)]);
         pair.handle(Input::CommandChecked {
+            age: std::time::Duration::ZERO,
+            is_extra: false,
             check: check_id("disk"),
             failure: Some(CommandFailure::Status(1, LastLines::default())),
         });

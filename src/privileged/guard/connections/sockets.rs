@@ -1,13 +1,14 @@
 //! The TCP sockets of all programs at the addresses of VIPs: the guard counts them and resets them
 //! with `sock_diag(7)`, as `ss --kill` does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
+use std::time::Duration;
 
 use rustix::net::netlink::{SOCK_DIAG, SocketAddrNetlink};
-use rustix::net::{SendFlags, sendto};
+use rustix::net::{RecvFlags, SendFlags, recv, sendto};
 
 use crate::netlink::{
     Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, message, messages, open_socket, read_events,
@@ -26,6 +27,14 @@ const INET_DIAG_SOCKOPT: u16 = 22;
 const TRANSPARENT: u8 = 1 << 5;
 /// The attribute with the option `IPV6_V6ONLY` of a listener.
 const INET_DIAG_SKV6ONLY: u16 = 11;
+/// The attribute with a socket's `tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
+/// The byte of a request that selects its attributes: `idiag_ext`, after the netlink header.
+const EXTENSIONS_OFFSET: usize = 18;
+/// How much of a dump [`last_served`] reads, because the control loop waits for it. That is some
+/// thousands of sockets.
+const SAMPLE_PACKETS: usize = 64;
+const PACKET_LENGTH: usize = 32 << 10;
 /// The lengths of `inet_diag_sockid` and of `inet_diag_msg`.
 const ID_LENGTH: usize = 48;
 const MESSAGE_LENGTH: usize = 72;
@@ -88,6 +97,66 @@ pub fn tcp_listeners() -> io::Result<Vec<TcpListenerState>> {
         }
     })?;
     Ok(listeners)
+}
+
+/// How long ago an open TCP connection of any program at each of these addresses has last exchanged
+/// data with a client that `is_remote` accepts. That needs no privileges. An address without such a
+/// connection has no entry.
+pub fn last_served(
+    addresses: &BTreeSet<IpAddr>,
+    is_remote: impl Fn(IpAddr) -> bool,
+) -> io::Result<BTreeMap<IpAddr, Duration>> {
+    let mut ages = BTreeMap::new();
+    let mut packet = vec![0; PACKET_LENGTH];
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let kernel = open_socket(Some(SOCK_DIAG), 0)?;
+        let mut dump = encode(
+            SOCK_DIAG_BY_FAMILY,
+            NLM_F_DUMP,
+            family as u8,
+            1 << ESTABLISHED,
+            &[0; ID_LENGTH],
+        );
+        dump[EXTENSIONS_OFFSET] = 1 << (INET_DIAG_INFO - 1);
+        sendto(
+            &kernel,
+            &dump,
+            SendFlags::empty(),
+            &SocketAddrNetlink::new(0, 0),
+        )?;
+        for _ in 0..SAMPLE_PACKETS {
+            let Ok((length, _)) = recv(&kernel, &mut *packet, RecvFlags::DONTWAIT) else {
+                break;
+            };
+            let found =
+                messages(&packet[..length]).filter(|message| message.kind == SOCK_DIAG_BY_FAMILY);
+            for (socket, age) in
+                found.filter_map(|message| Socket::read(message.body).zip(idle_time(message.body)))
+            {
+                let ip = socket.local.ip();
+                let is_latest = ages.get(&ip).is_none_or(|known| age < *known);
+                if addresses.contains(&ip)
+                    && !socket.is_orphan
+                    && is_latest
+                    && is_remote(socket.remote.ip())
+                {
+                    ages.insert(ip, age);
+                }
+            }
+        }
+    }
+    Ok(ages)
+}
+
+/// How long ago the socket of an `inet_diag_msg` has received data, or has sent some and got an
+/// acknowledgement. `None` while its data doesn't arrive. The offsets are those of `tcp_info`.
+fn idle_time(message: &[u8]) -> Option<Duration> {
+    let info = attributes(message.get(MESSAGE_LENGTH..)?, INET_DIAG_INFO).next()?;
+    let number = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+    let retransmissions = *info.get(2)?;
+    let [sent, received, acknowledged] = [number(44)?, number(52)?, number(56)?];
+    let milliseconds = received.min(sent.max(acknowledged));
+    (retransmissions == 0).then(|| Duration::from_millis(milliseconds.into()))
 }
 
 /// Passes each TCP socket in one of these `states` to `visit`. Returns the connection to the kernel.

@@ -1,0 +1,279 @@
+//! This node's results of the tests by which the policy compares nodes, and since when it has them.
+//!
+//! A node advertises a result only while the test fails on some node. So in a healthy cluster the
+//! advertisements have none.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::event::{Effects, Output};
+use crate::members::{Member, Members};
+use crate::model::{Test, TestId, TestReport, Time, Verdict};
+use crate::services::{CheckResult, Services};
+
+/// The most results that an advertisement has.
+const MAX_REPORTS: usize = 1024;
+
+/// The time in which all runs of a test on one node have had the same result.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Streak {
+    pub(crate) result: CheckResult,
+    /// When the first of these runs ended.
+    pub(crate) since: Time,
+    /// When the latest run began. `None` unless it confirms the result.
+    pub(crate) confirmed_at: Option<Time>,
+}
+
+impl Streak {
+    /// What a member advertises about a test. `None` if the test doesn't fail there, and the member
+    /// hasn't learned that it fails elsewhere.
+    pub(crate) fn of(member: &Member, id: TestId) -> Option<Self> {
+        let reports = &member.advertisement().tests;
+        let report = reports[reports.binary_search_by_key(&id, |report| report.id).ok()?];
+        let time = |age: u32| member.advertised_at() - Duration::from_micros(age.into());
+        Some(Self {
+            result: CheckResult {
+                verdict: report.verdict,
+                number: report.number,
+            },
+            since: time(report.age),
+            confirmed_at: report.run_age.map(time),
+        })
+    }
+
+    /// Whether two nodes have had their results at the same time. A difference between them is then
+    /// no shared fault that one has noticed first.
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        self.confirmed_at >= Some(other.since) && other.confirmed_at >= Some(self.since)
+    }
+
+    pub(crate) fn fails(self) -> bool {
+        self.result.verdict == Verdict::Down
+    }
+}
+
+/// The present result of a test.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Sample {
+    pub(crate) test: Test,
+    pub(crate) result: CheckResult,
+    /// See [`Streak::confirmed_at`].
+    pub(crate) confirmed_at: Option<Time>,
+    /// How long the result has to last before it counts as confirmed.
+    pub(crate) settling_time: Duration,
+}
+
+impl Sample {
+    /// The result of a test that has no separate runs. `passes` is `None` if it is unknown.
+    pub(crate) fn continuous(test: Test, passes: Option<bool>, settling_time: Duration) -> Self {
+        Self {
+            test,
+            result: passes.into(),
+            confirmed_at: passes.and(Some(Time::from_nanos(u64::MAX))),
+            settling_time,
+        }
+    }
+
+    /// The result of a service or a check. `None` for the other tests.
+    fn of_runs(test: Test, services: &Services) -> Option<Self> {
+        let (result, confirmed_at, settling_time) = match test {
+            Test::Service(id) => {
+                let service = services.get(id)?;
+                let result = service.is_healthy().into();
+                (result, service.confirmed_at(), service.settling_time())
+            }
+            Test::Check(id) => {
+                let confirmed_at = services.checks.get(&id)?.confirmed_at;
+                (services.check_result(id), confirmed_at, Duration::ZERO)
+            }
+            _ => return None,
+        };
+        Some(Self {
+            test,
+            result,
+            confirmed_at,
+            settling_time,
+        })
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Entry {
+    sample: Sample,
+    since: Time,
+    /// When this node last ordered a run.
+    requested_at: Time,
+}
+
+impl Entry {
+    fn settles_at(&self) -> Time {
+        self.since + self.sample.settling_time
+    }
+
+    fn has_runs(&self) -> bool {
+        matches!(self.sample.test, Test::Service(_) | Test::Check(_))
+    }
+
+    /// Whether other nodes would be wrong to assume that this test is no disadvantage here.
+    fn is_unusual(&self) -> bool {
+        match self.sample.result.verdict {
+            Verdict::Up => false,
+            Verdict::Unknown => self.has_runs(),
+            Verdict::Down => true,
+        }
+    }
+}
+
+/// The results of all tests of this node's VIPs.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TestResults {
+    entries: BTreeMap<TestId, Entry>,
+    /// The tests that fail on this node or on another one, sorted.
+    advertised: Vec<TestId>,
+    /// The last reports without their ages, each with whether the requested run has ended.
+    summary: Vec<(TestReport, bool)>,
+    has_changed: bool,
+}
+
+impl TestResults {
+    /// Replaces the list of tests. Known ones keep their results.
+    pub(crate) fn set_tests(&mut self, tests: impl Iterator<Item = Test>, now: Time) {
+        let before = std::mem::take(&mut self.entries);
+        for test in tests {
+            let entry = before.get(&test.id()).cloned().unwrap_or(Entry {
+                sample: Sample::continuous(test, None, Duration::ZERO),
+                since: now,
+                requested_at: Time::ZERO,
+            });
+            self.entries.insert(test.id(), entry);
+        }
+        self.advertised.retain(|id| self.entries.contains_key(id));
+    }
+
+    pub(crate) fn record(&mut self, sample: Sample, now: Time) {
+        let Some(entry) = self.entries.get_mut(&sample.test.id()) else {
+            return;
+        };
+        let before = std::mem::replace(&mut entry.sample, sample);
+        let resumes = before.confirmed_at.is_none() && sample.confirmed_at.is_some();
+        if before.result != sample.result || resumes {
+            entry.since = now;
+            self.has_changed = true;
+        }
+    }
+
+    /// Reads the results of services and checks, and orders the runs that a comparison with
+    /// another node needs. Without `has_news`, no verdict has changed on any node.
+    pub(crate) fn update(
+        &mut self,
+        has_news: bool,
+        services: &Services,
+        members: &Members,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        let sample = |entry: &Entry| Sample::of_runs(entry.sample.test, services);
+        let samples: Vec<Sample> = if has_news {
+            self.entries.values().filter_map(sample).collect()
+        } else {
+            self.advertised_entries().filter_map(sample).collect()
+        };
+        for sample in samples {
+            self.record(sample, now);
+        }
+        if std::mem::take(&mut self.has_changed) || has_news {
+            self.select_advertised(members, now);
+        }
+        self.request_runs(services, members, now, effects);
+        let is_answered = |entry: &Entry| entry.sample.confirmed_at >= Some(entry.requested_at);
+        let reports = self.reports(now).map(|report| report.without_ages());
+        let summary = reports.zip(self.advertised_entries().map(is_answered));
+        let summary: Vec<_> = summary.collect();
+        if summary != self.summary {
+            self.summary = summary;
+            effects.publish_change();
+        }
+    }
+
+    fn select_advertised(&mut self, members: &Members, now: Time) {
+        let running = members.alive_or_suspect(now);
+        let reports = running.flat_map(|(_, member)| &member.advertisement().tests);
+        let failures = reports.filter(|report| report.verdict == Verdict::Down);
+        let failing: BTreeSet<TestId> = failures.map(|report| report.id).collect();
+        let entries = self.entries.iter();
+        let selected = entries.filter(|(id, entry)| entry.is_unusual() || failing.contains(id));
+        self.advertised = selected.map(|(id, _)| *id).take(MAX_REPORTS).collect();
+    }
+
+    /// Runs a test once when another node has got a different result since this node's latest run.
+    fn request_runs(
+        &mut self,
+        services: &Services,
+        members: &Members,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        for id in &self.advertised {
+            let Some(entry) = self.entries.get_mut(id).filter(|entry| entry.has_runs()) else {
+                continue;
+            };
+            let own = entry.sample;
+            let last_run = own.confirmed_at.unwrap_or_default().max(entry.requested_at);
+            let needs_run = |theirs: Streak| {
+                let verdicts = [theirs.result.verdict, own.result.verdict];
+                let differs = theirs.result != own.result && !verdicts.contains(&Verdict::Unknown);
+                differs && last_run < theirs.since.min(now)
+            };
+            let mut others = members.responsive(now);
+            if others.any(|(_, member)| Streak::of(member, *id).is_some_and(needs_run)) {
+                entry.requested_at = now;
+                match own.test {
+                    Test::Check(check) => effects.push(Output::RunCheck { check }),
+                    test => services.check_now(|service| Test::Service(service) == test, effects),
+                }
+            }
+        }
+    }
+
+    fn advertised_entries(&self) -> impl Iterator<Item = &Entry> {
+        self.advertised.iter().map(|id| &self.entries[id])
+    }
+
+    /// The tests that fail on some node. In all others the nodes are equal.
+    pub(crate) fn advertised(&self) -> &[TestId] {
+        &self.advertised
+    }
+
+    /// This node's result. It is unknown for a test that no VIP has.
+    pub(crate) fn get(&self, id: TestId, now: Time) -> Streak {
+        let Some(entry) = self.entries.get(&id) else {
+            return Streak::default();
+        };
+        let latest_possible = (now >= entry.settles_at()).then_some(now);
+        Streak {
+            result: entry.sample.result,
+            since: entry.since,
+            confirmed_at: entry.sample.confirmed_at.min(latest_possible),
+        }
+    }
+
+    /// The results for this node's advertisement.
+    pub(crate) fn reports(&self, now: Time) -> impl Iterator<Item = TestReport> {
+        let age = move |at| u32::try_from(now.since(at).as_micros()).unwrap_or(u32::MAX);
+        self.advertised.iter().map(move |id| {
+            let streak = self.get(*id, now);
+            TestReport {
+                id: *id,
+                verdict: streak.result.verdict,
+                number: streak.result.number,
+                age: age(streak.since),
+                run_age: streak.confirmed_at.map(age),
+            }
+        })
+    }
+
+    /// When each advertised result counts as confirmed at the earliest.
+    pub(super) fn settling_times(&self) -> impl Iterator<Item = Time> {
+        self.advertised_entries().map(Entry::settles_at)
+    }
+}

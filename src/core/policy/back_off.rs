@@ -1,0 +1,135 @@
+//! The back-off: a node that repeatedly loses a VIP gets it back after growing delays.
+//!
+//! Each node counts the losses of all others, because one that crashes can't count its own.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::model::{MemberId, Time};
+
+/// After this many losses a node still gets the VIP back without a delay.
+const FREE_LOSSES: u32 = 3;
+const FIRST_DELAY: Duration = Duration::from_secs(30);
+/// The first delay after a hand-over to a node that didn't take the VIP.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LONGEST_DELAY: Duration = Duration::from_secs(600);
+/// After this time without a loss, a node's count starts again.
+const RESET_AFTER: Duration = Duration::from_secs(2 * 600);
+
+/// The recent losses of one VIP.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct BackOff {
+    losses: BTreeMap<MemberId, Losses>,
+    last_holder: Option<MemberId>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Losses {
+    count: u32,
+    /// This node's hand-overs to the member since that has last held the VIP.
+    offers: u32,
+    latest: Time,
+}
+
+impl BackOff {
+    /// Records the present holder. A new one means a loss for the one before, unless an operator
+    /// has ordered the move.
+    pub(super) fn record_holder(&mut self, holder: MemberId, is_ordered: bool, now: Time) {
+        let before = self.last_holder.replace(holder);
+        if let Some(loser) = before.filter(|id| *id != holder) {
+            let losses = self.losses.entry(loser).or_default();
+            losses.count = losses.count.saturating_add((!is_ordered).into());
+            losses.offers = 0;
+            losses.latest = now;
+        }
+    }
+
+    pub(super) fn record_hand_over(&mut self, to: MemberId, now: Time) {
+        let losses = self.losses.entry(to).or_default();
+        losses.offers = losses.offers.saturating_add(1);
+        losses.latest = now;
+    }
+
+    /// Removes old counts, and those of all members except the ones that `keep` selects.
+    pub(super) fn retain(&mut self, keep: impl Fn(MemberId) -> bool, now: Time) {
+        self.losses
+            .retain(|id, losses| now < losses.latest + RESET_AFTER && keep(*id));
+    }
+
+    /// When the next count ends.
+    pub(super) fn deadline(&self) -> Option<Time> {
+        let all = self.losses.values();
+        all.map(|losses| losses.latest + RESET_AFTER).min()
+    }
+
+    /// How long a member has to be better than the holder before it gets the VIP back.
+    pub(super) fn delay(&self, member: MemberId) -> Duration {
+        let losses = self.losses.get(&member).copied().unwrap_or_default();
+        let after_losses = doubled(FIRST_DELAY, losses.count.saturating_sub(FREE_LOSSES));
+        after_losses.max(doubled(FIRST_RETRY, losses.offers))
+    }
+
+    /// When a member may be tried again that has failed the path checks, or hasn't taken the VIP.
+    pub(super) fn next_trial(&self, member: MemberId, is_marked: bool) -> Time {
+        self.losses.get(&member).map_or(Time::ZERO, |losses| {
+            let delay = if is_marked {
+                self.delay(member).max(FIRST_DELAY)
+            } else {
+                doubled(FIRST_RETRY, losses.offers)
+            };
+            losses.latest + delay
+        })
+    }
+}
+
+/// Zero at step 0, `first` at step 1, and twice as long at each further one.
+fn doubled(first: Duration, step: u32) -> Duration {
+    let factor = (1 << step.min(16)) / 2;
+    (first * factor).min(LONGEST_DELAY)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FLAPPING: MemberId = MemberId(1);
+    const STEADY: MemberId = MemberId(2);
+
+    fn lose(back_off: &mut BackOff, is_ordered: bool) -> u64 {
+        back_off.record_holder(FLAPPING, false, Time::ZERO);
+        back_off.record_holder(STEADY, is_ordered, Time::ZERO);
+        back_off.delay(FLAPPING).as_secs()
+    }
+
+    #[test]
+    fn from_the_fourth_loss_on_the_delay_doubles_from_30_s_to_10_minutes() {
+        let mut back_off = BackOff::default();
+        let delays = [false; 10].map(|is_ordered| lose(&mut back_off, is_ordered));
+        assert_eq!(delays, [0, 0, 0, 30, 60, 120, 240, 480, 600, 600]);
+        for (seconds, delay) in [(1199, 600), (1200, 0)] {
+            back_off.retain(|_| true, Time::ZERO + Duration::from_secs(seconds));
+            assert_eq!(back_off.delay(FLAPPING).as_secs(), delay);
+        }
+    }
+
+    #[test]
+    fn the_moves_of_an_operator_cause_no_delay() {
+        let mut back_off = BackOff::default();
+        let delays = [true; 5].map(|is_ordered| lose(&mut back_off, is_ordered));
+        assert_eq!(delays, [0; 5]);
+    }
+
+    #[test]
+    fn a_member_that_did_not_take_the_vip_is_tried_again_after_1_s_and_then_2_s() {
+        let mut back_off = BackOff::default();
+        for seconds in [1, 2, 4] {
+            back_off.record_hand_over(FLAPPING, Time::ZERO);
+            assert_eq!(back_off.delay(FLAPPING).as_secs(), seconds);
+        }
+        assert_eq!(lose(&mut back_off, false), 0);
+    }
+}

@@ -1,0 +1,143 @@
+//! The tests whose failure is a fault of a VIP. They follow from the configuration.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::model::{PortId, ServiceId, ServiceSettings, Test, TestId, Tracked, VipId, VipSettings};
+use crate::node::Context;
+use crate::paths::own_port;
+
+/// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port
+/// with `active = "all"`. They measure each about once a second.
+pub(super) const SETTLING_TIME: Duration = Duration::from_millis(2500);
+
+/// An address and port at which a VIP has clients.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Port {
+    /// `None` for one of `local_ports`.
+    pub(super) service: Option<ServiceId>,
+    pub(super) address: SocketAddr,
+    /// The id of the path checks through the VIP.
+    pub(super) id: PortId,
+    /// The id of the path checks at the nodes' own addresses. `None` if the port has no path checks.
+    pub(super) own_id: Option<PortId>,
+}
+
+impl Port {
+    pub(super) fn tests(&self) -> impl Iterator<Item = Test> + use<> {
+        let path = self
+            .own_id
+            .and(Some(Test::Port(self.service, self.address)));
+        let listener = self
+            .service
+            .is_none()
+            .then_some(Test::Listener(self.address));
+        path.into_iter().chain(listener)
+    }
+}
+
+/// The tests of one VIP, or of all VIPs of a group.
+#[derive(Debug, Default)]
+pub(crate) struct VipTests {
+    pub(crate) faults: BTreeMap<TestId, Test>,
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(super) ports: Vec<Port>,
+    /// A `notify` command or a router has to act before clients arrive at a new holder.
+    pub(super) moves_externally: bool,
+    pub(super) has_notify: bool,
+}
+
+impl VipTests {
+    /// The tests of each group, by the id of its leader, and of each VIP without a group.
+    pub(crate) fn of_groups<'a>(
+        vips: impl Iterator<Item = &'a VipSettings>,
+        services: &[ServiceSettings],
+    ) -> BTreeMap<VipId, Arc<Self>> {
+        let mut groups: BTreeMap<VipId, Self> = BTreeMap::new();
+        for vip in vips {
+            let group = groups.entry(vip.elected_as()).or_default();
+            group.add_vip(vip);
+            group.add_ports(vip, services);
+        }
+        let shared = groups.into_iter().map(|(id, tests)| (id, Arc::new(tests)));
+        shared.collect()
+    }
+
+    fn add(&mut self, tests: impl IntoIterator<Item = Test>) {
+        let with_ids = tests.into_iter().map(|test| (test.id(), test));
+        self.faults.extend(with_ids);
+    }
+
+    fn add_vip(&mut self, vip: &VipSettings) {
+        self.addresses.extend(&vip.addresses);
+        self.has_notify |= vip.has_notify;
+        self.moves_externally |= vip.has_notify || vip.is_routed;
+        self.add([Test::Gateway(vip.id)]);
+        self.add(vip.services.iter().copied().map(Test::Service));
+        if vip.is_all_active {
+            self.add(vip.addresses.iter().copied().map(Test::DefaultRoute));
+        }
+        // A failed check takes a node's share. But the holder of a routed VIP always announces the
+        // route, so it has to hand over to lose its share.
+        let checks_are_faults = vip.is_routed && vip.spreads_local_ports();
+        for (tracked, weight) in &vip.track {
+            let test = Test::from(*tracked);
+            if weight.reverse {
+                // The operator wants the VIP where this test fails.
+                self.faults.remove(&test.id());
+            } else if checks_are_faults && matches!(tracked, Tracked::Check(_)) {
+                self.add([test]);
+            }
+        }
+    }
+
+    fn add_ports(&mut self, vip: &VipSettings, services: &[ServiceSettings]) {
+        for service in services {
+            let Some(check) = &service.path_check else {
+                continue;
+            };
+            for address in check.frontends(&vip.addresses) {
+                let listens_at_node = service.is_udp || !check.is_only_at_vip(address);
+                let own_id = own_port(listens_at_node.then_some(service.id), address);
+                self.add_port(Some(service.id), address, Some(own_id));
+            }
+        }
+        let checks = vip.path_check.iter();
+        let checked = checks.flat_map(|check| check.frontends(&vip.addresses));
+        let checked: Vec<_> = checked.collect();
+        for ip in &vip.addresses {
+            for port in &vip.local_ports {
+                let address = SocketAddr::new(*ip, *port);
+                let own_id = checked.contains(&address).then(|| own_port(None, address));
+                self.add_port(None, address, own_id);
+            }
+        }
+    }
+
+    fn add_port(
+        &mut self,
+        service: Option<ServiceId>,
+        address: SocketAddr,
+        own_id: Option<PortId>,
+    ) {
+        let port = Port {
+            service,
+            address,
+            id: PortId::new(service.unwrap_or_default(), address),
+            own_id,
+        };
+        self.add(port.tests());
+        self.ports.push(port);
+    }
+
+    /// The tests of this VIP that fail on some node.
+    pub(crate) fn failing_anywhere<'a>(
+        &'a self,
+        context: &Context<'a>,
+    ) -> impl Iterator<Item = (TestId, Test)> + use<'a> {
+        let advertised = context.node.results.advertised().iter();
+        advertised.filter_map(|id| Some((*id, *self.faults.get(id)?)))
+    }
+}

@@ -1,0 +1,289 @@
+//! What the order of the nodes means for operators: whether a VIP would be served without some
+//! nodes, whether a `move` would work, and why a node doesn't hold a VIP. Nothing here moves one.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::priority::{base_of_destination, effective_priority};
+use crate::election::Rank;
+use crate::members::BLOCKED_INTERVALS;
+use crate::model::{
+    Advertisement, Cause, MemberId, Reason, VipAdvertisement, VipId, VipSettings, VipState,
+};
+
+/// Why a VIP would not be served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Shortage {
+    /// No remaining node is eligible.
+    NoEligibleNode,
+    /// The next node has another configuration file than the holder.
+    OtherFile,
+    /// The next node has a fault or a failed tracked check that the holder doesn't have.
+    OnlyWorseNodes,
+    /// No remaining node that could serve would get the votes of a majority.
+    NoMajority,
+}
+
+/// Why the destination of a `move` would not be the first node in the order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveRefusal {
+    /// It doesn't run, or isn't eligible.
+    NotEligible,
+    /// The path checks of its ports have no result yet.
+    Unchecked,
+    /// This node has fewer faults.
+    MoreFaults(MemberId),
+    /// This node would still have a higher priority.
+    LowerPriority(MemberId),
+}
+
+/// The running nodes at one moment, as their advertisements show them.
+#[derive(Debug)]
+pub struct NodeOrder<'a> {
+    nodes: BTreeMap<MemberId, Advertisement>,
+    addresses: BTreeMap<MemberId, IpAddr>,
+    /// For each node that needs a majority: the nodes whose votes could reach it, itself included.
+    voters: BTreeMap<MemberId, Vec<MemberId>>,
+    vips: BTreeMap<VipId, &'a VipSettings>,
+}
+
+/// A node that is eligible for a VIP.
+#[derive(Clone, Copy)]
+struct Eligible<'a> {
+    id: MemberId,
+    node: &'a Advertisement,
+    vip: &'a VipAdvertisement,
+    rank: Rank,
+}
+
+impl<'a> NodeOrder<'a> {
+    /// The VIPs of each advertisement have to be sorted by id.
+    pub(crate) fn new(
+        nodes: BTreeMap<MemberId, Advertisement>,
+        addresses: BTreeMap<MemberId, IpAddr>,
+        vips: impl Iterator<Item = &'a VipSettings>,
+    ) -> Self {
+        let receives = |to: &MemberId, from: &MemberId| {
+            let limit = nodes[from].interval * BLOCKED_INTERVALS;
+            let mut last_seen = nodes[to].last_seen.iter();
+            to == from || last_seen.any(|seen| seen.member == *from && seen.age < limit)
+        };
+        let mut voters = BTreeMap::new();
+        for (id, _) in nodes
+            .iter()
+            .filter(|(_, node)| !node.voters.ids().is_empty())
+        {
+            let voting = nodes.keys().filter(|voter| {
+                nodes[voter].can_vote && receives(voter, id) && receives(id, voter)
+            });
+            voters.insert(*id, voting.copied().collect());
+        }
+        Self {
+            nodes,
+            addresses,
+            voters,
+            vips: vips.map(|vip| (vip.id, vip)).collect(),
+        }
+    }
+
+    /// Whether the VIP would be served as well as now if the nodes in `without` were switched off.
+    pub fn would_serve(&self, vip: VipId, without: &[MemberId]) -> Result<(), Shortage> {
+        let next = self.next(vip, without)?;
+        let Some(holder) = self.holder(vip) else {
+            return Ok(());
+        };
+        let fitness = next.vip.fitness;
+        // With `active = "all"`, the clients go to the nodes with a share, whichever holds the VIP.
+        let serving = || self.eligible(vip).filter(|node| node.vip.serves);
+        let is_worse = fitness.has_extra_fault
+            || fitness.has_extra_failed_check
+            || fitness.has_hidden_fault && !holder.vip.is_marked;
+        if next.node.config != holder.node.config {
+            Err(Shortage::OtherFile)
+        } else if serving().any(|node| !without.contains(&node.id)) {
+            Ok(())
+        } else if is_worse || serving().any(|node| node.vip.failed_checks < next.vip.failed_checks)
+        {
+            Err(Shortage::OnlyWorseNodes)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The node that would hold the VIP if those in `without` were switched off.
+    pub fn next_holder(&self, vip: VipId, without: &[MemberId]) -> Option<MemberId> {
+        self.next(vip, without).ok().map(|node| node.id)
+    }
+
+    fn next(&self, vip: VipId, without: &[MemberId]) -> Result<Eligible<'_>, Shortage> {
+        let remaining = || {
+            self.eligible(vip)
+                .filter(|node| !without.contains(&node.id))
+        };
+        remaining().next().ok_or(Shortage::NoEligibleNode)?;
+        let is_electable = |node: &Eligible<'_>| self.has_votes(*node, without);
+        let holder = remaining().find(|node| node.vip.state == VipState::Active);
+        let best = || {
+            remaining()
+                .filter(is_electable)
+                .max_by_key(|node| node.rank)
+        };
+        let next = holder.filter(is_electable).or_else(best);
+        next.ok_or(Shortage::NoMajority)
+    }
+
+    fn holder(&self, vip: VipId) -> Option<Eligible<'_>> {
+        self.eligible(vip)
+            .find(|node| node.vip.state == VipState::Active)
+    }
+
+    /// Whether a node would be the first in the order of a VIP after a `move` to it.
+    pub fn check_move(&self, vip: VipId, to: MemberId) -> Result<(), MoveRefusal> {
+        let destination = self.eligible(vip).find(|node| node.id == to);
+        let destination = destination.ok_or(MoveRefusal::NotEligible)?;
+        let advertised = self.nodes.values().filter_map(|node| entry(node, vip));
+        let configured = self.vips.get(&vip).map(|vip| vip.highest_priority);
+        let bases = advertised
+            .map(|vip| vip.fitness.base_priority)
+            .chain(configured);
+        let top_base = base_of_destination(destination.vip.fitness.base_priority, bases);
+        let holder = self.holder(vip);
+        let rank_after_move = |node: &Eligible<'_>| {
+            let fitness = node.vip.fitness;
+            // The command ends the mark of its destination, and an earlier move.
+            let (base, faults) = if node.id == to {
+                (top_base, fitness.faults)
+            } else {
+                (fitness.base_priority, fitness.all_faults())
+            };
+            let rank = Rank {
+                faults: Reverse(faults),
+                effective_priority: effective_priority(base, fitness.points),
+                is_destination: node.id == to,
+                ..node.rank
+            };
+            holder.map_or(rank, |holder| {
+                rank.beside_holder(holder.rank, fitness.has_extra_failed_check)
+            })
+        };
+        let first = self
+            .eligible(vip)
+            .max_by_key(rank_after_move)
+            .unwrap_or(destination);
+        if rank_after_move(&first).faults > rank_after_move(&destination).faults {
+            Err(MoveRefusal::MoreFaults(first.id))
+        } else if first.id != to {
+            Err(MoveRefusal::LowerPriority(first.id))
+        } else if destination.vip.fitness.not_ready == Some(Reason::PortUnchecked) {
+            Err(MoveRefusal::Unchecked)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The nodes of which each one's failure would end the VIP's service. Empty if it isn't served.
+    pub fn needed_nodes(&self, vip: VipId) -> BTreeMap<MemberId, Shortage> {
+        if self.would_serve(vip, &[]).is_err() {
+            return BTreeMap::new();
+        }
+        let shortage = |id: &MemberId| Some((*id, self.would_serve(vip, &[*id]).err()?));
+        self.nodes.keys().filter_map(shortage).collect()
+    }
+
+    /// Whether a node outside `without` is starting or returns from a drain, so that a shortage may
+    /// end by itself.
+    pub fn has_starting_node(&self, without: &[MemberId]) -> bool {
+        self.remaining(without).any(|node| {
+            let waits_to_vote = !node.voters.ids().is_empty() && !node.can_vote;
+            waits_to_vote
+                || node
+                    .vips
+                    .iter()
+                    .any(|vip| vip.starting || vip.ineligibility == Some(Cause::Drain))
+        })
+    }
+
+    /// Whether a backup outside `without` waits for the path checks of its ports, so that it may still
+    /// turn out to be worse.
+    pub fn has_unchecked_node(&self, without: &[MemberId]) -> bool {
+        self.remaining(without)
+            .flat_map(|node| &node.vips)
+            .any(|vip| {
+                (vip.state, vip.fitness.not_ready)
+                    == (VipState::Backup, Some(Reason::PortUnchecked))
+            })
+    }
+
+    fn remaining(&self, without: &[MemberId]) -> impl Iterator<Item = &Advertisement> {
+        self.nodes
+            .iter()
+            .filter(|(id, _)| !without.contains(id))
+            .map(|(_, node)| node)
+    }
+
+    fn eligible(&self, vip: VipId) -> impl Iterator<Item = Eligible<'_>> {
+        self.nodes.iter().filter_map(move |(&id, node)| {
+            let vip = entry(node, vip)?;
+            let rank = Rank::advertised(vip, *self.addresses.get(&id)?);
+            // A resignation makes a node look ineligible until its next advertisement, but names no cause.
+            let is_eligible = vip.state != VipState::Initialize || vip.ineligibility.is_none();
+            is_eligible.then_some(Eligible {
+                id,
+                node,
+                vip,
+                rank,
+            })
+        })
+    }
+
+    fn has_votes(&self, candidate: Eligible<'_>, without: &[MemberId]) -> bool {
+        self.voters.get(&candidate.id).is_none_or(|voters| {
+            let remaining = voters.iter().filter(|id| !without.contains(id));
+            candidate.node.voters.would_elect(
+                candidate.id,
+                remaining.map(|id| (*id, &self.nodes[id].voters)),
+            )
+        })
+    }
+}
+
+fn entry(node: &Advertisement, vip: VipId) -> Option<&VipAdvertisement> {
+    let position = node.vips.binary_search_by_key(&vip, |entry| entry.vip);
+    node.vips.get(position.ok()?)
+}
+
+/// Why an eligible backup doesn't hold a VIP: the first field of the order in which it loses against
+/// the holder, or else what it waits for, with the remaining seconds.
+pub(crate) fn reason_of(
+    id: MemberId,
+    vip: &VipAdvertisement,
+    holder: &VipAdvertisement,
+    has_same_file: bool,
+) -> (Reason, u16) {
+    let refusal = holder.hand_over_refusal;
+    if let Some(refusal) = refusal.filter(|refusal| refusal.candidate == id) {
+        return (refusal.reason, refusal.seconds);
+    }
+    // The address only breaks ties between backups.
+    let [own, theirs] = [vip, holder].map(|vip| Rank::advertised(vip, IpAddr::from([0; 4])));
+    let counted = own.beside_holder(theirs, vip.fitness.has_extra_failed_check);
+    let faults = counted.faults.cmp(&theirs.faults);
+    let priority = own.effective_priority.cmp(&theirs.effective_priority);
+    let reason = match (counted.compare_merit(theirs), faults, priority) {
+        (Ordering::Less | Ordering::Equal, ..) if counted != own => Reason::CheckFailed,
+        (Ordering::Less, Ordering::Less, _) => Reason::MoreFaults,
+        (Ordering::Less, _, Ordering::Less) => Reason::LowerPriority,
+        (Ordering::Less, ..) => Reason::MovedElsewhere,
+        (Ordering::Equal, ..) => Reason::EqualPriority,
+        (_, Ordering::Equal, _) if !vip.fitness.preempts => Reason::NoPreempt,
+        _ if !has_same_file => Reason::OtherFile,
+        _ if refusal.is_some() => Reason::NotFirst,
+        (_, Ordering::Greater, _) => Reason::NoProof,
+        _ => Reason::Pending,
+    };
+    (reason, 0)
+}
