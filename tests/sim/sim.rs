@@ -8,6 +8,7 @@
 //! * Seeds: `sweep` runs many of them. For each one `run` draws a cluster, `faults` draws what goes
 //!   wrong, and `inject` lets it happen. `invariants` checks the promises of `src/core/PROTOCOL.md`
 //!   after every event, `converged` the state at the end, and `gaps` the time of one more takeover.
+//! * `policy` plays half an hour of lasting faults and commands, and checks who holds each VIP.
 //! * Faults at exact `steps` of an election: `scenarios` has named scripts, and `search` tries all
 //!   placements.
 //! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`),
@@ -43,6 +44,7 @@ mod network;
 mod next_steps;
 mod overload;
 mod paths;
+mod policy;
 mod random;
 mod replication;
 mod ring;

@@ -1,0 +1,344 @@
+//! What the nodes can have measured about one group of VIPs, derived from the facts alone.
+//!
+//! A node needs time to notice a change, and can't measure some faults at all. So most questions
+//! have two answers: what is possibly so, and what is surely so. The oracle allows a move that is
+//! possibly right, and demands one that is surely right.
+
+use std::time::Duration;
+
+use chinthe_core::Time;
+
+use super::facts::{Condition, Facts, Record};
+use super::seconds;
+use super::setup::{Firewall, Group, OWNER, Server, Setup, Test};
+use super::story::{LENGTH, START};
+
+/// The longest time between two moments.
+const STEP: Duration = seconds(4);
+/// The time to notice a silent gateway, and to compare it with another node's.
+const GATEWAY_TIME: Duration = seconds(10);
+/// An idle port is checked every 7.6 s, and a check takes 1.8 s to fail. Further checks confirm it.
+const PORT_TIME: Duration = seconds(16);
+/// How long a program that `notify` starts may take to listen.
+const NOTIFY_GRACE: Duration = seconds(30);
+
+/// The result that a test has on a node, once the node has had the time to measure it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reading {
+    Passes,
+    Fails,
+    /// The port is broken in a way that only a holder shows, or has been so during the last hold.
+    Hidden,
+    /// The result depends on the order of events.
+    Unsure,
+}
+
+/// The world from `at` until the next moment.
+pub(super) struct Moment<'a> {
+    pub(super) at: Time,
+    pub(super) facts: &'a Facts,
+    pub(super) holder: Option<usize>,
+    /// By node, and then in the order of the tests.
+    readings: Vec<Vec<Reading>>,
+    /// For each node: whether it can hold the VIPs; `None` if that is unsure.
+    eligible: Vec<Option<bool>>,
+}
+
+pub(super) struct Evidence<'a> {
+    setup: &'a Setup,
+    group: &'a Group,
+    tests: Vec<Test>,
+    pub(super) moments: Vec<Moment<'a>>,
+    /// The time after which each change has been noticed, and has had its effect.
+    pub(super) settling_time: Duration,
+}
+
+/// How doubts about a challenger are resolved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Certainty {
+    /// In favour of the challenger.
+    Possibly,
+    /// In favour of the holder.
+    Surely,
+}
+
+/// The tests that fail on two nodes.
+#[derive(Default)]
+pub(super) struct Failures {
+    pub(super) challenger: Vec<Test>,
+    pub(super) holder: Vec<Test>,
+}
+
+/// What the earlier holds of a node have shown of one port.
+#[derive(Clone, Copy, Default)]
+struct PortHistory {
+    has_failed_as_holder: bool,
+    serves_since: Option<Time>,
+    visibly_fails_since: Option<Time>,
+}
+
+impl<'a> Evidence<'a> {
+    pub(super) fn new(setup: &'a Setup, group: &'a Group, record: &'a Record) -> Self {
+        let tracked = group.track.iter().map(|(test, _)| *test);
+        let mut tests: Vec<Test> = tracked.filter(|test| test.is_check()).collect();
+        tests.push(Test::Gateway);
+        for port in setup.ports_of(&group.vips) {
+            tests.push(Test::Port(port));
+            tests.extend(setup.is_service(port).then_some(Test::Service(port)));
+        }
+        let mut evidence = Self {
+            setup,
+            group,
+            tests,
+            moments: Vec::new(),
+            settling_time: Duration::ZERO,
+        };
+        let times = evidence
+            .tests
+            .iter()
+            .map(|test| evidence.detection_time(*test));
+        evidence.settling_time = times.max().unwrap_or_default() + setup.interval;
+        let mut histories = vec![vec![PortHistory::default(); setup.ports.len()]; setup.nodes];
+        let ends = record
+            .history
+            .iter()
+            .skip(1)
+            .map(|(at, _)| *at)
+            .chain([START + LENGTH]);
+        for ((start, facts), end) in record.history.iter().zip(ends) {
+            let times =
+                std::iter::successors(Some(*start), |at| Some(*at + STEP).filter(|at| *at < end));
+            for at in times {
+                evidence.add_moment(at, facts, &mut histories);
+            }
+        }
+        evidence
+    }
+
+    fn detection_time(&self, test: Test) -> Duration {
+        let time = match test {
+            Test::Check(check) => self.setup.checks[check].detection_time(),
+            Test::Service(_) => self.setup.health_check.detection_time(),
+            Test::Port(_) if self.setup.has_notify(&self.group.vips) => PORT_TIME + NOTIFY_GRACE,
+            Test::Port(_) => PORT_TIME,
+            Test::Gateway => GATEWAY_TIME,
+        };
+        time + self.setup.interval
+    }
+
+    fn add_moment(&mut self, at: Time, facts: &'a Facts, histories: &mut [Vec<PortHistory>]) {
+        let mut moment = Moment {
+            at,
+            facts,
+            holder: facts.holders[self.group.vips[0]],
+            readings: Vec::new(),
+            eligible: (0..self.setup.nodes)
+                .map(|node| self.eligibility(facts, node))
+                .collect(),
+        };
+        for (node, histories) in histories.iter_mut().enumerate() {
+            let readings = self.tests.iter().map(|test| match *test {
+                Test::Port(port) => self.read_port(&moment, node, port, &mut histories[port]),
+                _ if facts.passes(node, *test) => Reading::Passes,
+                _ => Reading::Fails,
+            });
+            let readings = readings.collect();
+            moment.readings.push(readings);
+        }
+        self.moments.push(moment);
+    }
+
+    fn eligibility(&self, facts: &Facts, node: usize) -> Option<bool> {
+        let mut required = self.group.track.iter().filter(|(_, weight)| *weight == 0);
+        let is_in_service = facts.runs(node) && !facts.has(node, Condition::Drained);
+        if !is_in_service || required.any(|(test, _)| !facts.passes(node, *test)) {
+            return Some(false);
+        }
+        // A node without peers and backends may count itself as isolated.
+        let has_peer = (0..self.setup.nodes).any(|other| other != node && facts.runs(other));
+        (has_peer
+            || self
+                .setup
+                .services()
+                .all(|port| facts.has_backend(node, port)))
+        .then_some(true)
+    }
+
+    fn read_port(
+        &self,
+        moment: &Moment<'_>,
+        node: usize,
+        port: usize,
+        history: &mut PortHistory,
+    ) -> Reading {
+        let Moment { at, facts, .. } = *moment;
+        let reading = self.read_port_without_history(facts, node, port);
+        let has_peer =
+            (0..self.setup.nodes).any(|other| other != node && moment.is_eligible(other));
+        let is_checked = has_peer && moment.is_eligible(node) && facts.has_one_file();
+        let holds = moment.holder == Some(node);
+        let works = facts.shows_service(node, port, self.setup);
+        let has_lasted =
+            |since: Option<Time>| since.is_some_and(|since| at > since + self.settling_time);
+        let is_seen_repaired =
+            reading == Reading::Passes && has_lasted(history.visibly_fails_since);
+        if !facts.runs(node) || is_seen_repaired || has_lasted(history.serves_since) {
+            history.has_failed_as_holder = false;
+        }
+        history.has_failed_as_holder |= holds && !works;
+        let serves = is_checked && holds && works && !facts.has(node, Condition::Full(port));
+        history.serves_since = serves.then(|| history.serves_since.unwrap_or(at));
+        let visibly_fails = is_checked && reading == Reading::Fails;
+        history.visibly_fails_since =
+            visibly_fails.then(|| history.visibly_fails_since.unwrap_or(at));
+        if reading == Reading::Passes && history.has_failed_as_holder {
+            Reading::Hidden
+        } else {
+            reading
+        }
+    }
+
+    fn read_port_without_history(&self, facts: &Facts, node: usize, port: usize) -> Reading {
+        let has = |condition: fn(usize) -> Condition| facts.has(node, condition(port));
+        let settings = self.setup.ports[port];
+        let runs_on_backups =
+            settings.server == Server::Program && !self.setup.has_notify(&self.group.vips);
+        let is_measurable = self.setup.firewall == Firewall::Everything
+            && facts.has_one_file()
+            && (runs_on_backups || settings.vip.is_none());
+        if !has(Condition::Closed) && !has(Condition::NoListener) {
+            Reading::Passes
+        } else if is_measurable && !has(Condition::Full) {
+            Reading::Fails
+        } else {
+            Reading::Unsure
+        }
+    }
+
+    /// The moments of the `time` up to the moment with the index `now`.
+    pub(super) fn last(&self, time: Duration, now: usize) -> &[Moment<'a>] {
+        let start = self.moments[now].at - time;
+        let first = self.moments[..=now]
+            .iter()
+            .rposition(|moment| moment.at < start);
+        &self.moments[first.unwrap_or(0)..=now]
+    }
+
+    /// The moments whose effects may not be over at the moment `now`.
+    pub(super) fn recent(&self, now: usize) -> &[Moment<'a>] {
+        self.last(self.settling_time, now)
+    }
+
+    pub(super) fn is_surely_eligible(&self, node: usize, now: usize) -> bool {
+        self.recent(now)
+            .iter()
+            .all(|moment| moment.is_eligible(node))
+    }
+
+    pub(super) fn is_surely_ineligible(&self, node: usize, now: usize) -> bool {
+        self.recent(now)
+            .iter()
+            .all(|moment| moment.eligible[node] == Some(false))
+    }
+
+    /// The tests that count as failed on two nodes. A fault that begins and ends on both at the same
+    /// moments is never a difference, whichever of them notices it first.
+    pub(super) fn failures(
+        &self,
+        certainty: Certainty,
+        challenger: usize,
+        holder: usize,
+        now: usize,
+    ) -> Failures {
+        let mut failures = Failures::default();
+        for (index, test) in self.tests.iter().enumerate() {
+            let moments = self.last(self.detection_time(*test), now);
+            let of = |node: usize| {
+                moments
+                    .iter()
+                    .map(move |moment| moment.readings[node][index])
+            };
+            let always_fails = |node| of(node).all(|reading| reading == Reading::Fails);
+            let may_fail = |node| of(node).any(|reading| reading != Reading::Passes);
+            let is_shared = of(challenger).eq(of(holder))
+                && of(holder).all(|reading| matches!(reading, Reading::Passes | Reading::Fails));
+            let (on_challenger, on_holder) = match certainty {
+                Certainty::Possibly if is_shared => (may_fail(holder), may_fail(holder)),
+                Certainty::Possibly => (always_fails(challenger), may_fail(holder)),
+                Certainty::Surely => (may_fail(challenger), always_fails(holder)),
+            };
+            failures.challenger.extend(on_challenger.then_some(*test));
+            failures.holder.extend(on_holder.then_some(*test));
+        }
+        failures
+    }
+
+    /// Whether a test has lately failed on a node only in a way that no backup can be tested for.
+    pub(super) fn is_hidden(&self, test: Test, node: usize, now: usize) -> bool {
+        self.last(self.detection_time(test), now)
+            .iter()
+            .all(|moment| {
+                let mut readings = self.tests.iter().zip(&moment.readings[node]);
+                readings.any(|(other, reading)| {
+                    *other == test && matches!(reading, Reading::Passes | Reading::Hidden)
+                })
+            })
+    }
+
+    /// keepalived's sum for a node on which these tests fail, during a `move` to `destination`.
+    pub(super) fn priority(&self, node: usize, failed: &[Test], destination: Option<usize>) -> i16 {
+        let Group {
+            priorities, track, ..
+        } = self.group;
+        let mut base = priorities[node];
+        if base == OWNER {
+            return OWNER.into();
+        }
+        if destination == Some(node) {
+            base = priorities
+                .iter()
+                .copied()
+                .fold(base, u8::max)
+                .min(OWNER - 1);
+        }
+        let counted = track
+            .iter()
+            .filter(|(test, weight)| failed.contains(test) == (*weight < 0));
+        counted
+            .fold(i16::from(base), |sum, (_, weight)| sum + weight)
+            .clamp(1, 254)
+    }
+}
+
+impl Moment<'_> {
+    pub(super) fn is_eligible(&self, node: usize) -> bool {
+        self.eligible[node] == Some(true)
+    }
+}
+
+impl Failures {
+    pub(super) fn only_on_holder(&self) -> impl Iterator<Item = Test> {
+        self.holder
+            .iter()
+            .copied()
+            .filter(|test| !self.challenger.contains(test))
+    }
+
+    pub(super) fn only_on_challenger(&self) -> impl Iterator<Item = Test> {
+        self.challenger
+            .iter()
+            .copied()
+            .filter(|test| !self.holder.contains(test))
+    }
+
+    /// How many more faults the holder has than the challenger. A tracked check is no fault.
+    pub(super) fn lead(&self) -> isize {
+        let faults = |tests: &[Test]| tests.iter().filter(|test| !test.is_check()).count() as isize;
+        faults(&self.holder) - faults(&self.challenger)
+    }
+
+    /// Whether the challenger has fewer faults, and passes each tracked check that the holder passes.
+    pub(super) fn is_challenger_healthier(&self) -> bool {
+        self.lead() > 0 && !self.only_on_challenger().any(Test::is_check)
+    }
+}

@@ -1,0 +1,74 @@
+//! A generator for the policy: which node holds a VIP during half an hour of faults that last,
+//! repeat, and are repaired on only some nodes.
+//!
+//! For each seed `setup` draws a configuration, and `story` the faults and commands. `cluster`
+//! plays them on real cores, and records the `facts` of the simulated world. `evidence` derives
+//! what nodes can have measured, and `oracle` checks the holders against that. These two read no
+//! state of a core.
+//!
+//! * `SIM_POLICY_SEEDS=20000 cargo test --release --test sim policy::` runs that many seeds.
+//! * `SIM_FIRST=42` starts at that seed instead of 0.
+//! * `SIM_LINES=100` prints that many lines of the timeline before a finding.
+
+mod cluster;
+mod evidence;
+mod facts;
+mod oracle;
+mod setup;
+mod story;
+
+use std::time::Duration;
+
+use self::cluster::Cluster;
+use self::setup::Setup;
+use crate::random::Random;
+use crate::sweep::{from_environment, on_all_processors};
+
+const SEEDS: u64 = 40;
+/// How many findings are printed with their timelines.
+const DETAILED_FINDINGS: usize = 3;
+
+const fn seconds(count: u64) -> Duration {
+    Duration::from_secs(count)
+}
+
+const fn milliseconds(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// Plays one seed. Returns its first finding, and the set-up with the timeline that leads to it.
+fn run(seed: u64) -> Option<(String, String)> {
+    let mut random = Random::new(seed);
+    let setup = Setup::draw(&mut random);
+    let story = story::draw(&setup, &mut random);
+    let record = Cluster::new(&setup, random).play(story);
+    let (at, finding) = oracle::first_finding(&setup, &record)?;
+    let end = record.timeline.partition_point(|(time, _)| *time <= at);
+    let length = from_environment("SIM_LINES").unwrap_or(16) as usize;
+    let lines = record.timeline[end.saturating_sub(length)..end].iter();
+    let timeline: String = lines
+        .map(|(at, text)| format!("  {at:?} {text}\n"))
+        .collect();
+    let summary = format!("seed {seed} at {at:?}: {finding}");
+    Some((summary, format!("{setup}{timeline}{}", record.facts_at(at))))
+}
+
+#[test]
+fn the_right_node_holds_each_vip_through_half_an_hour_of_faults() {
+    let count = from_environment("SIM_POLICY_SEEDS").unwrap_or(SEEDS);
+    let first = from_environment("SIM_FIRST").unwrap_or(0);
+    let seeds: Vec<u64> = (first..first + count).collect();
+    let results = on_all_processors(&seeds, |seed| run(*seed));
+    let findings: Vec<_> = results.into_iter().flatten().collect();
+    for (index, (summary, details)) in findings.iter().enumerate() {
+        println!("{summary}");
+        if index < DETAILED_FINDINGS {
+            println!("{details}");
+        }
+    }
+    assert!(
+        findings.is_empty(),
+        "{} of {count} seeds failed",
+        findings.len()
+    );
+}

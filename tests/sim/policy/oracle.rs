@@ -1,0 +1,479 @@
+//! The properties of the policy. Each finding begins with the name of one.
+//!
+//! | property | promise |
+//! |---|---|
+//! | rescue | A holder that fails a test leaves within the detection time if a better node passes it. A VIP that serves nothing reaches a working node within one back-off per node. |
+//! | no harm | No hand-over goes to a node with more known faults than another candidate. |
+//! | reason | A VIP leaves an eligible holder only for a better node, or for a trial while it serves nothing. So shared faults, full ports and the faults of other VIPs move nothing. |
+//! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file. No VIP wanders. |
+//! | convergence | After these waits no node is better than the holder, and a group is on one node. |
+//! | truth | The successor is the second node of `explain`, and the one that `drain` has judged. |
+//! | VRRP | With only weighted checks the holder is keepalived's, after no more moves. |
+//!
+//! Times are indexes of [`Evidence::moments`], unless they have the type [`Time`].
+
+use std::time::Duration;
+
+use chinthe_core::Time;
+
+use super::evidence::Certainty::{Possibly, Surely};
+use super::evidence::{Evidence, Failures, Moment};
+use super::facts::{Condition, Record};
+use super::seconds;
+use super::setup::{Firewall, Group, OWNER, Setup, Test};
+
+/// The back-off as the guide describes it: the fourth return waits 30 s, and each further one twice
+/// as long, up to 10 minutes. The count starts again after 20 minutes.
+const FREE_RETURNS: usize = 3;
+const FIRST_BACK_OFF: Duration = seconds(30);
+const LONGEST_BACK_OFF: Duration = seconds(600);
+const BACK_OFF_MEMORY: Duration = seconds(1200);
+
+/// The error is the text of a finding.
+type Verdict = Result<(), String>;
+
+macro_rules! require {
+    ($condition:expr, $($text:tt)+) => {
+        let is_true: bool = $condition;
+        if !is_true {
+            return Err(format!($($text)+));
+        }
+    };
+}
+
+#[derive(Clone, Copy)]
+struct Move {
+    at: Time,
+    from: usize,
+    to: usize,
+    /// The old holder was in order, and no operator has asked for the move.
+    is_return: bool,
+}
+
+struct Oracle<'a> {
+    setup: &'a Setup,
+    group: &'a Group,
+    record: &'a Record,
+    evidence: &'a Evidence<'a>,
+    moves: Vec<Move>,
+    last_holder: Option<usize>,
+    /// For each node: since when it has surely been better than the holder.
+    better_since: Vec<Option<Time>>,
+    /// For each node: since when it would serve, while the holders serve nothing.
+    needed_since: Vec<Option<Time>>,
+    /// The moments at which a condition or a `move` has changed.
+    changes: Vec<usize>,
+}
+
+/// The earliest violation of a property, with its time.
+pub(super) fn first_finding(setup: &Setup, record: &Record) -> Option<(Time, String)> {
+    let findings = setup.groups.iter().filter_map(|group| {
+        let evidence = &Evidence::new(setup, group, record);
+        let mut oracle = Oracle {
+            setup,
+            group,
+            record,
+            evidence,
+            moves: Vec::new(),
+            last_holder: None,
+            better_since: vec![None; setup.nodes],
+            needed_since: vec![None; setup.nodes],
+            changes: vec![0],
+        };
+        (1..evidence.moments.len()).find_map(|now| {
+            let text = oracle.check(now).err()?;
+            Some((
+                evidence.moments[now].at,
+                format!("{text} (VIP {})", group.vips[0]),
+            ))
+        })
+    });
+    findings.min()
+}
+
+fn doubled_back_off(doublings: usize) -> Duration {
+    (FIRST_BACK_OFF * (1 << doublings.min(5))).min(LONGEST_BACK_OFF)
+}
+
+/// Updates since when something is true, and returns for how long it has been so.
+fn duration_of(is_true: bool, since: &mut Option<Time>, at: Time) -> Duration {
+    *since = is_true.then(|| since.unwrap_or(at));
+    at.since(since.unwrap_or(at))
+}
+
+/// The properties.
+impl Oracle<'_> {
+    fn check(&mut self, now: usize) -> Verdict {
+        let Moment { facts, holder, .. } = self.evidence.moments[now];
+        let before = self.evidence.moments[now - 1].facts;
+        if facts.conditions != before.conditions || facts.destinations != before.destinations {
+            self.check_vrrp(now - 1)?;
+            self.changes.push(now);
+        }
+        let recent = self.evidence.recent(now);
+        let is_steady = recent.iter().all(|moment| moment.holder == holder);
+        let Some(holder) = holder else {
+            let candidate = self.candidates(now).next();
+            require!(
+                !is_steady || candidate.is_none(),
+                "rescue: no node holds the VIP"
+            );
+            return Ok(());
+        };
+        if let Some(from) = self
+            .last_holder
+            .replace(holder)
+            .filter(|from| *from != holder)
+        {
+            self.check_move(from, holder, now)?;
+            self.better_since.fill(None);
+        }
+        self.check_trials(holder, now)?;
+        if !is_steady {
+            return Ok(());
+        }
+        require!(
+            !self.evidence.is_surely_ineligible(holder, now),
+            "rescue: node {holder} is not eligible"
+        );
+        for vip in &self.group.vips {
+            let has_followed = recent
+                .iter()
+                .any(|moment| moment.facts.holders[*vip] == Some(holder));
+            require!(has_followed, "convergence: VIP {vip} is not with its group");
+        }
+        let mut others = (0..self.setup.nodes).filter(|node| *node != holder);
+        others.try_for_each(|node| self.check_stay(holder, node, now))
+    }
+
+    /// Checks that the holder may still keep the VIP from `node`.
+    fn check_stay(&mut self, holder: usize, node: usize, now: usize) -> Verdict {
+        let Moment { at, facts, .. } = self.evidence.moments[now];
+        let failures = self.evidence.failures(Surely, node, holder, now);
+        let is_eligible = self.evidence.is_surely_eligible(node, now);
+        let outranks = |failures: &Failures| {
+            self.destinations(now)
+                .all(|to| self.outranks(node, holder, failures, to))
+        };
+        let is_healthier = failures.is_challenger_healthier() && !self.is_owner(holder);
+        let is_higher = failures.lead() >= 0 && outranks(&failures);
+        let is_better = is_eligible && (is_healthier || is_higher && self.preempts(node));
+        if is_better {
+            let failed: Vec<Test> = failures.only_on_holder().collect();
+            let mut repaired = self.evidence.failures(Surely, node, holder, now);
+            repaired.holder.retain(|test| !failed.contains(test));
+            require!(
+                !is_healthier && outranks(&repaired),
+                "rescue: node {holder} fails {failed:?}, and node {node} is better"
+            );
+        }
+        let has_same_file = facts.have_same_file(node, holder);
+        let waited = duration_of(is_better && has_same_file, &mut self.better_since[node], at);
+        let losses = self.moves.iter().filter(|one| one.from == node).count();
+        let wait = self.wait(losses.saturating_sub(1)) + self.evidence.settling_time;
+        require!(
+            waited <= wait,
+            "convergence: node {node} has been better than node {holder} for {waited:?}"
+        );
+        Ok(())
+    }
+
+    /// Checks that a VIP that serves nothing finds a working node.
+    fn check_trials(&mut self, holder: usize, now: usize) -> Verdict {
+        let moment = &self.evidence.moments[now];
+        let Moment { at, facts, .. } = *moment;
+        let is_full = self
+            .ports()
+            .any(|port| facts.has(holder, Condition::Full(port)));
+        let is_checked = self.setup.firewall != Firewall::OnlyClients && facts.has_one_file();
+        let needs_trial =
+            is_checked && !is_full && !self.serves(moment, holder) && !self.is_owner(holder);
+        let round = self.evidence.settling_time * self.setup.nodes as u32;
+        let limit = round * 2 + doubled_back_off(self.moves.len());
+        for node in 0..self.setup.nodes {
+            let is_needed = needs_trial && facts.conditions[node].is_empty();
+            let waited = duration_of(is_needed, &mut self.needed_since[node], at);
+            require!(
+                waited <= limit,
+                "rescue: the working node {node} was not tried for {waited:?}"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_move(&mut self, from: usize, to: usize, now: usize) -> Verdict {
+        let at = self.evidence.moments[now].at;
+        let failures = self.evidence.failures(Possibly, to, from, now);
+        let serves_nothing = self
+            .evidence
+            .recent(now)
+            .iter()
+            .any(|moment| !self.serves(moment, from));
+        let is_trial = serves_nothing && !failures.only_on_challenger().any(Test::is_check);
+        let is_voluntary = self.evidence.is_surely_eligible(from, now);
+        let is_escape = failures.only_on_holder().next().is_some();
+        let is_return = is_voluntary && !is_trial && !is_escape && !self.is_commanded(now);
+        if is_voluntary && !is_trial {
+            require!(
+                self.may_replace(to, from, now),
+                "reason: node {to} is not better than node {from}"
+            );
+        }
+        if is_return && !self.is_owner(to) {
+            self.check_return(from, to, now)?;
+        }
+        self.check_harm(from, to, now)?;
+        self.check_wandering(to, is_trial, now)?;
+        self.check_forecast(from, to, now)?;
+        self.moves.push(Move {
+            at,
+            from,
+            to,
+            is_return,
+        });
+        Ok(())
+    }
+
+    fn check_harm(&self, from: usize, to: usize, now: usize) -> Verdict {
+        if !self.evidence.is_surely_eligible(to, now) || self.is_owner(to) {
+            return Ok(());
+        }
+        for other in self
+            .candidates(now)
+            .filter(|other| ![from, to].contains(other))
+        {
+            let is_healthier = self
+                .evidence
+                .failures(Surely, other, to, now)
+                .is_challenger_healthier();
+            require!(
+                !is_healthier,
+                "no harm: node {to} has more faults than node {other}"
+            );
+        }
+        Ok(())
+    }
+
+    fn check_return(&self, from: usize, to: usize, now: usize) -> Verdict {
+        let evidence = self.evidence;
+        let at = evidence.moments[now].at;
+        let has_same_file = evidence
+            .recent(now)
+            .iter()
+            .any(|moment| moment.facts.have_same_file(from, to));
+        require!(has_same_file, "bound: node {to} preempts with another file");
+        // A restart may clear the count.
+        let remembered = evidence.last(BACK_OFF_MEMORY, now).iter().rev();
+        let running =
+            remembered.take_while(|moment| moment.facts.runs(to) && moment.facts.runs(from));
+        let since = running.last().map_or(at, |moment| moment.at);
+        let counted = self.moves.iter().filter(|one| one.at > since);
+        let since_first_loss = counted.skip_while(|one| one.from != to);
+        let wait = self.wait(
+            since_first_loss
+                .filter(|one| one.is_return && one.to == to)
+                .count(),
+        );
+        let waiting = (0..now)
+            .rev()
+            .take_while(|then| evidence.moments[*then].at + wait > at + seconds(1));
+        for then in waiting {
+            let moment = &evidence.moments[then];
+            let is_present = moment.facts.runs(to) && !evidence.is_surely_ineligible(to, then);
+            let is_better = moment.holder != Some(from) || self.may_replace(to, from, then);
+            require!(
+                is_present && is_better,
+                "bound: node {to} has to wait {wait:?}, and was not better at {:?}",
+                moment.at
+            );
+        }
+        Ok(())
+    }
+
+    /// While nothing changes, only a further round of trials brings the VIP to a node again.
+    fn check_wandering(&self, to: usize, is_trial: bool, now: usize) -> Verdict {
+        let settled_at = self.changed_at(0) + self.evidence.settling_time;
+        let earlier = self
+            .moves
+            .iter()
+            .rfind(|one| one.to == to && one.at > settled_at);
+        let Some(earlier) = earlier else {
+            return Ok(());
+        };
+        let pause = self.evidence.moments[now].at.since(earlier.at);
+        let has_answered = self.setup.firewall != Firewall::OnlyClients || self.setup.has_clients;
+        require!(
+            is_trial && has_answered && pause >= FIRST_BACK_OFF,
+            "bound: node {to} gets the VIP again after {pause:?}"
+        );
+        Ok(())
+    }
+
+    fn check_forecast(&self, from: usize, to: usize, now: usize) -> Verdict {
+        let Moment { at, facts, .. } = self.evidence.moments[now];
+        let asked_at = self.changed_at(0);
+        let mut forecasts = self.record.forecasts.iter();
+        let Some(forecast) =
+            forecasts.find(|one| one.vip == self.group.vips[0] && one.at == asked_at)
+        else {
+            return Ok(());
+        };
+        let moved_at = self.moves.last().map_or(Time::ZERO, |one| one.at);
+        let settled_at = self.changed_at(1).max(moved_at) + self.evidence.settling_time;
+        if asked_at < settled_at || at > asked_at + seconds(1) {
+            return Ok(());
+        }
+        require!(
+            forecast.next.is_none_or(|next| next == to),
+            "truth: node {to} follows after {forecast:?}"
+        );
+        let has_same_file = self
+            .record
+            .facts_at(asked_at - seconds(1))
+            .have_same_file(from, to);
+        let certainty = if forecast.has_spare { Possibly } else { Surely };
+        let failures = self.evidence.failures(certainty, to, from, now);
+        let is_spare =
+            has_same_file && facts.runs(to) && failures.only_on_challenger().next().is_none();
+        require!(
+            forecast.has_spare == is_spare,
+            "truth: node {to} fails {:?} after {forecast:?}",
+            failures.challenger
+        );
+        Ok(())
+    }
+
+    /// Compares the effect of the last change with RFC 9568, if it has changed one node of a cluster
+    /// at rest.
+    fn check_vrrp(&self, now: usize) -> Verdict {
+        let Evidence {
+            moments,
+            settling_time,
+            ..
+        } = self.evidence;
+        let Moment { at, facts, .. } = moments[now];
+        let changed_at = self.changed_at(0);
+        let rest = at
+            .since(changed_at)
+            .min(changed_at.since(self.changed_at(1)));
+        if !self.setup.is_plain_vrrp || rest < *settling_time {
+            return Ok(());
+        }
+        let before = self.record.facts_at(changed_at - seconds(1));
+        let nodes = 0..self.setup.nodes;
+        let changed = nodes
+            .clone()
+            .filter(|node| before.conditions[*node] != facts.conditions[*node]);
+        if changed.count() > 1 {
+            return Ok(());
+        }
+        let master = before.holders[self.group.vips[0]];
+        let contenders = nodes.filter(|node| Some(*node) == master || self.preempts(*node));
+        let winner = contenders.max_by_key(|node| {
+            let tracked = self.group.track.iter().map(|(test, _)| *test);
+            let failed: Vec<Test> = tracked.filter(|test| !facts.passes(*node, *test)).collect();
+            (
+                self.evidence.priority(*node, &failed, None),
+                Some(*node) == master,
+                *node,
+            )
+        });
+        let expected = Vec::from_iter(winner.filter(|node| Some(*node) != master));
+        let moves = self.moves.iter().filter(|one| one.at >= changed_at);
+        let seen: Vec<usize> = moves.map(|one| one.to).collect();
+        require!(
+            seen == expected,
+            "VRRP: the VIP moves to {seen:?} instead of {expected:?}"
+        );
+        Ok(())
+    }
+}
+
+/// The terms in which the properties are stated.
+impl Oracle<'_> {
+    fn ports(&self) -> impl Iterator<Item = usize> {
+        self.setup.ports_of(&self.group.vips)
+    }
+
+    fn serves(&self, moment: &Moment<'_>, node: usize) -> bool {
+        self.ports()
+            .any(|port| moment.facts.shows_service(node, port, self.setup))
+    }
+
+    fn candidates(&self, now: usize) -> impl Iterator<Item = usize> {
+        (0..self.setup.nodes).filter(move |node| self.evidence.is_surely_eligible(*node, now))
+    }
+
+    fn is_owner(&self, node: usize) -> bool {
+        self.group.priorities[node] == OWNER
+    }
+
+    fn preempts(&self, node: usize) -> bool {
+        self.group.preempt || self.is_owner(node)
+    }
+
+    /// The time of the latest change of the world, after skipping this many.
+    fn changed_at(&self, skipped: usize) -> Time {
+        let index = self.changes.iter().rev().nth(skipped).unwrap_or(&0);
+        self.evidence.moments[*index].at
+    }
+
+    /// Whether an operator has lately moved the VIP, or has ended a move.
+    fn is_commanded(&self, now: usize) -> bool {
+        let end = self.evidence.moments[now].at;
+        let recent = end - self.evidence.settling_time..=end;
+        self.record
+            .commands
+            .iter()
+            .any(|(at, vip)| *vip == self.group.vips[0] && recent.contains(at))
+    }
+
+    /// The recent destinations of a `move`.
+    fn destinations(&self, now: usize) -> impl Iterator<Item = Option<usize>> {
+        self.evidence
+            .recent(now)
+            .iter()
+            .map(|moment| moment.facts.destinations[self.group.vips[0]])
+    }
+
+    /// How long a node has to be better before it gets the VIP, after this many earlier returns.
+    fn wait(&self, returns: usize) -> Duration {
+        let mut wait = self.group.preempt_delay;
+        if self.group.is_damped && returns >= FREE_RETURNS {
+            wait = wait.max(doubled_back_off(returns - FREE_RETURNS));
+        }
+        wait
+    }
+
+    /// Whether `node` has a higher priority than the holder, or wins the tie by a `move`.
+    fn outranks(
+        &self,
+        node: usize,
+        holder: usize,
+        failures: &Failures,
+        destination: Option<usize>,
+    ) -> bool {
+        let own = self
+            .evidence
+            .priority(node, &failures.challenger, destination);
+        let holders = self
+            .evidence
+            .priority(holder, &failures.holder, destination);
+        own > holders || own == holders && destination == Some(node)
+    }
+
+    /// Whether `node` is possibly better than the holder, by more than a guess.
+    fn may_replace(&self, node: usize, holder: usize, now: usize) -> bool {
+        let failures = self.evidence.failures(Possibly, node, holder, now);
+        let is_measured = failures
+            .only_on_holder()
+            .any(|test| !self.evidence.is_hidden(test, holder, now));
+        let follows_check = failures.only_on_holder().any(Test::is_check);
+        let priority_decides = failures.lead() >= 0 || follows_check || self.is_owner(node);
+        let outranks = self.destinations(now).any(|destination| {
+            let may_ask = self.preempts(node) || destination == Some(node) || failures.lead() > 0;
+            may_ask && self.outranks(node, holder, &failures, destination)
+        });
+        failures.is_challenger_healthier() && is_measured || priority_decides && outranks
+    }
+}
