@@ -76,6 +76,10 @@ impl World {
                 self.schedule_in(PATH_CHECK_TIME, Event::CheckPaths(index));
             }
             Output::CheckBackend { backend } => self.check_backend_soon(index, backend.0 as usize),
+            Output::RunCheck { check } => {
+                let result = self.machines[index].run_check(check.0 as usize, true);
+                self.daemon_mut(index).inputs.push_back(result);
+            }
             Output::Transition(transition) => {
                 self.invariants.record_transition(now, transition.cause);
                 self.with_invariants(|invariants, world| {
@@ -84,6 +88,7 @@ impl World {
                 self.daemon_mut(index).connections_until[vip_index(transition.vip)] =
                     now + self.common.drain_time;
                 if transition.to == VipState::Active {
+                    self.machines[index].holds[vip_index(transition.vip)] += 1;
                     let hold = (self.daemon_mut(index).incarnation, transition.vip);
                     self.machines[index]
                         .kernel
@@ -197,6 +202,7 @@ impl World {
         let Some(daemon) = &mut self.machines[index].daemon else {
             return;
         };
+        let mut failed_holders = Vec::new();
         for (number, (check, last)) in &mut daemon.path_checks {
             let fails = match check.path.way {
                 Way::Vip { holder, .. } if faults[holder.member.0 as usize].has_no_results => {
@@ -210,6 +216,9 @@ impl World {
                 }
                 Way::Router { .. } | Way::Backend { .. } => false,
             };
+            if let (true, Way::Vip { holder, .. }) = (fails, check.path.way) {
+                failed_holders.push(holder.member.0 as usize);
+            }
             let outcome = if fails {
                 Outcome::Fails(chinthe_core::FailureKind::Timeout)
             } else {
@@ -221,6 +230,9 @@ impl World {
                     outcome,
                 });
             }
+        }
+        for holder in failed_holders {
+            self.machines[holder].has_failed_path_check = true;
         }
         self.run_daemon(index);
     }

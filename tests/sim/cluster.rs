@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use chinthe_core::{Core, Input, Time, VipState};
+use chinthe_core::{Core, Time, VipState};
 
 use crate::faults::Fault;
-use crate::machine::{self, Common, check_id, member, vip_id};
+use crate::machine::{self, Common, member, vip_id};
 use crate::trace::Trace;
 use crate::world::{CLIENTS, World};
 
@@ -86,13 +86,9 @@ impl Cluster {
 
     /// Reports one result of a node's check.
     pub(crate) fn check(&mut self, node: usize, check: usize, success: bool) -> &mut Self {
-        self.world.send_input_now(
-            node - 1,
-            Input::CommandChecked {
-                check: check_id(check),
-                failure: (!success).then_some(chinthe_core::CommandFailure::Number(1)),
-            },
-        );
+        self.world.machines[node - 1].checks[check] = success;
+        let result = self.world.machines[node - 1].run_check(check, false);
+        self.world.send_input_now(node - 1, result);
         self
     }
 

@@ -2,8 +2,6 @@
 //! faults have ended. It is derived from the machines and the configuration, not from what the
 //! cores report.
 
-use std::time::Duration;
-
 use chinthe_core::{AdminState, Candidacy, Overrides, Placement, ProbeMethod, VipState};
 
 use crate::machine::{
@@ -15,8 +13,10 @@ use crate::world::World;
 /// A machine that can hold a VIP, and its effective priority.
 type Candidate = (usize, u8);
 
-/// After a delayed failback is allowed, it takes up to this time.
-const HAND_BACK: Duration = Duration::from_secs(1);
+/// After this many losses of a VIP a node still gets it back at once.
+const FREE_LOSSES: usize = 3;
+/// The priority of an address owner.
+const OWNER: u8 = 255;
 
 /// Returns the holder of each VIP, or an error if the cluster is not in the state that it should
 /// have.
@@ -125,15 +125,6 @@ pub(crate) fn check_announced_takeovers(world: &World, vip: usize) -> Result<(),
     Ok(())
 }
 
-/// Whether a machine has given a VIP away because of the path checks. It doesn't take it back by
-/// itself.
-fn has_path_failure(world: &World, vip: usize, index: usize) -> bool {
-    world.machines[index]
-        .daemon
-        .as_ref()
-        .is_some_and(|daemon| daemon.core.vips()[vip].path_failure().is_some())
-}
-
 /// All candidates serve, except those without backends that another one has. A packet gets from
 /// each of them to each other one.
 fn check_ring(world: &World, vip: usize) -> Result<(), String> {
@@ -143,14 +134,9 @@ fn check_ring(world: &World, vip: usize) -> Result<(), String> {
         .collect();
     let all = serving.clone();
     let has_backends = |index: usize| reached_backends(world, index) > 0;
-    let is_like =
-        |one: usize, other: usize| world.machines[one].config == world.machines[other].config;
-    serving.retain(|index| {
-        has_backends(*index)
-            || !all
-                .iter()
-                .any(|other| has_backends(*other) && is_like(*index, *other))
-    });
+    if all.iter().copied().any(has_backends) {
+        serving.retain(|index| has_backends(*index));
+    }
     for first in all.iter().copied() {
         let known = world.machines[first]
             .daemon
@@ -179,8 +165,7 @@ fn check_ring(world: &World, vip: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// The holder is the node to which the VIP is pinned unless that has a fault, else the best
-/// candidate that preempts, else any candidate.
+/// No candidate that may replace the holder is better: by its backends, its priority, or a `move`.
 fn check_best_holder(
     world: &World,
     vip: usize,
@@ -191,48 +176,26 @@ fn check_best_holder(
         return Err(format!("n{} holds it but is not eligible", holder + 1));
     };
     let has_backends = |index: usize| reached_backends(world, index) > 0;
-    let lacks_backends = |index: usize| {
-        !has_backends(index) && candidates.iter().any(|(other, _)| has_backends(*other))
-    };
-    let fails_more_checks = |index: usize| {
-        let mut counts = candidates
-            .iter()
-            .map(|(other, _)| failed_checks(world, *other));
-        counts.any(|count| count < failed_checks(world, index))
-    };
-    let is_faulty = |index: usize| {
-        lacks_backends(index) || fails_more_checks(index) || has_path_failure(world, vip, index)
-    };
-    if let Some((pinned, _)) = candidates
-        .iter()
-        .find(|(index, _)| is_pinned(world, vip, *index) && !is_faulty(*index))
-    {
-        let error = format!(
-            "n{} holds it, but it is pinned to n{}",
-            holder + 1,
-            pinned + 1
-        );
-        return if *pinned == holder {
-            Ok(())
-        } else {
-            Err(error)
-        };
+    for &(other, other_priority) in candidates {
+        let checks = failed_checks(world, other).cmp(&failed_checks(world, holder));
+        let backends = has_backends(other).cmp(&has_backends(holder));
+        let is_destination = is_pinned(world, vip, other);
+        let is_healthier = backends.is_gt() && checks.is_le() && *priority != OWNER;
+        let is_higher =
+            backends.is_ge() && (other_priority, is_destination) > (*priority, other == holder);
+        let preempts =
+            world.machines[other].node.preempt || other_priority == OWNER || is_destination;
+        let is_due = checks.is_lt() || may_return(world, vip, holder, other);
+        let is_better = is_healthier || is_higher && preempts && is_due;
+        if is_better && !world.machines[other].has_failed_path_check {
+            return Err(format!(
+                "n{} holds it instead of n{}",
+                holder + 1,
+                other + 1
+            ));
+        }
     }
-    let preempts = |index: usize, priority| {
-        (priority == 255 || world.machines[index].node.preempt)
-            && !has_path_failure(world, vip, index)
-    };
-    let better = candidates
-        .iter()
-        .filter(|(index, other)| other > priority && preempts(*index, *other));
-    match better.max_by_key(|(_, other)| *other) {
-        Some((better, _)) if !is_hand_back_delayed(world, vip, holder, *better) => Err(format!(
-            "n{} holds it instead of n{}",
-            holder + 1,
-            better + 1
-        )),
-        Some(_) | None => Ok(()),
-    }
+    Ok(())
 }
 
 /// How many tracked checks have the result that lowers a machine's priority.
@@ -249,12 +212,18 @@ pub(crate) fn check_shares(world: &World, holders: &[Option<usize>]) -> Result<(
     if world.common.placement != Placement::Spread {
         return Ok(());
     }
-    // All VIPs have the same settings, so the candidates for the first one count for all.
-    let candidates = candidates(world, 0);
-    let best = candidates.iter().map(|(_, priority)| *priority).max();
+    // The VIPs that no operator has moved have the same candidates and priorities.
+    let is_free =
+        |vip: &usize| !(0..world.machines.len()).any(|index| is_pinned(world, *vip, index));
+    let Some(free) = (0..holders.len()).find(is_free) else {
+        return Ok(());
+    };
+    let candidates = candidates(world, free);
+    let merit = |(index, priority): &Candidate| (reached_backends(world, *index) > 0, *priority);
+    let best = candidates.iter().map(merit).max();
     let equals: Vec<usize> = candidates
         .iter()
-        .filter(|(_, priority)| Some(*priority) == best)
+        .filter(|one| Some(merit(one)) == best)
         .map(|(index, _)| *index)
         .collect();
     let vips_of = |index: usize| (0..holders.len()).filter(move |vip| holders[*vip] == Some(index));
@@ -266,13 +235,12 @@ pub(crate) fn check_shares(world: &World, holders: &[Option<usize>]) -> Result<(
             let mut givers = equals
                 .iter()
                 .filter(|giver| vips_of(**giver).count() >= vips_of(*most).count());
-            let is_delayed = givers.any(|giver| {
-                (0..holders.len()).any(|vip| is_hand_back_delayed(world, vip, *giver, *least))
-            });
+            let is_delayed = givers
+                .any(|giver| (0..holders.len()).any(|vip| !may_return(world, vip, *giver, *least)));
             if vips_of(*most).count() > vips_of(*least).count() + 1
                 && world.machines[*least].node.preempt
                 && can_move
-                && !(0..holders.len()).any(|vip| has_path_failure(world, vip, *least))
+                && !world.machines[*least].has_failed_path_check
                 && !is_delayed
             {
                 return Err(format!(
@@ -368,23 +336,18 @@ fn is_pinned(world: &World, vip: usize, index: usize) -> bool {
     pin == Some(member(index))
 }
 
-/// Whether the failback of a VIP from its holder to another node is delayed, or was until just now.
-pub(crate) fn is_hand_back_delayed(world: &World, vip: usize, holder: usize, to: usize) -> bool {
-    let Some(daemon) = world.machines[holder]
-        .daemon
-        .as_ref()
-        .filter(|_| world.common.damped)
-    else {
-        return false;
-    };
-    let damping = daemon.core.vips()[vip].damping();
-    damping
-        .delayed_until(member(to), world.local(holder) - HAND_BACK)
-        .is_some()
+/// Whether a machine has lost a VIP so often that it may have to wait for minutes. `policy` checks
+/// the length of that wait.
+pub(crate) fn may_be_backed_off(world: &World, vip: usize, index: usize) -> bool {
+    world.common.damped && world.machines[index].holds[vip] > FREE_LOSSES
 }
 
-/// The machines that can hold a VIP. A machine's priority is lower than that of a machine that
-/// reaches more backends.
+/// Whether a better machine gets a VIP within seconds from a holder that is in order.
+fn may_return(world: &World, vip: usize, holder: usize, to: usize) -> bool {
+    world.machines[holder].config == world.machines[to].config && !may_be_backed_off(world, vip, to)
+}
+
+/// The machines that can hold a VIP.
 pub(crate) fn candidates(world: &World, vip: usize) -> Vec<Candidate> {
     let mut candidates: Vec<Candidate> = (0..world.machines.len())
         .filter_map(|index| Some((index, own_priority(world, vip, index)?)))
@@ -395,24 +358,7 @@ pub(crate) fn candidates(world: &World, vip: usize) -> Vec<Candidate> {
     if watches_neighbours && candidates.iter().any(reaches_neighbours) {
         candidates.retain(reaches_neighbours);
     }
-    let limited = candidates.iter().map(|(index, priority)| {
-        let machine = &world.machines[*index];
-        let reached = reached_backends(world, *index);
-        if machine.node.service.is_none() {
-            return (*index, *priority);
-        }
-        // Of the machines that reach more, the ones that reach the most count.
-        let better_connected = candidates
-            .iter()
-            .filter(|(other, _)| world.machines[*other].config == machine.config)
-            .map(|(other, priority)| (reached_backends(world, *other), *priority))
-            .filter(|(other_reached, _)| *other_reached > reached)
-            .max();
-        let limit =
-            better_connected.map_or(u8::MAX, |(_, priority)| priority.saturating_sub(1).max(1));
-        (*index, (*priority).min(limit))
-    });
-    limited.collect()
+    candidates
 }
 
 /// How many backends a machine reaches, without those that operators have taken out of use.
@@ -430,7 +376,7 @@ fn reached_backends(world: &World, index: usize) -> usize {
         .count()
 }
 
-/// A machine's priority without regard to the others. `None` if it can't hold the VIP.
+/// A machine's priority. `None` if it can't hold the VIP.
 fn own_priority(world: &World, vip: usize, index: usize) -> Option<u8> {
     let machine = &world.machines[index];
     if !machine.daemon_runs() || !machine.link || world.common.witness == Some(index) {
@@ -456,9 +402,13 @@ fn own_priority(world: &World, vip: usize, index: usize) -> Option<u8> {
             .map(|((weight, reverse), succeeds)| {
                 weight_of(*weight, *reverse).contribution(Some(*succeeds))
             });
-    let candidacy = Candidacy::new(
-        machine.node.base_priority,
-        service.into_iter().chain(checks),
-    );
+    let mut base = machine.node.base_priority;
+    if is_pinned(world, vip, index) {
+        let others = (0..world.machines.len()).filter(|other| world.common.witness != Some(*other));
+        base = others
+            .map(|other| world.machines[other].node.base_priority.min(OWNER - 1))
+            .fold(base, u8::max);
+    }
+    let candidacy = Candidacy::new(base, service.into_iter().chain(checks));
     candidacy.eligible.then_some(candidacy.effective_priority)
 }

@@ -124,7 +124,11 @@ impl Invariants {
         let is_replaced = transition.from == VipState::Active
             && matches!(
                 transition.cause,
-                Cause::Conflict | Cause::Priority | Cause::Moved | Cause::PathFailed
+                Cause::Conflict
+                    | Cause::Priority
+                    | Cause::Moved
+                    | Cause::PathFailed
+                    | Cause::NoBackend
             );
         let healthy_since =
             self.whole_since[index].map(|since| since.max(world.machines[index].back_since));

@@ -275,11 +275,11 @@ fn a_vip_that_is_not_on_the_node_to_which_it_is_pinned_is_reported() {
     assert_eq!(converged(&world), Ok(vec![Some(2)]));
     remove_address(&mut world, 2);
     add_address(&mut world, 0);
-    assert_not_converged(&world, "n1 holds it, but it is pinned to n3");
+    assert_not_converged(&world, "n1 holds it instead of n3");
 }
 
 #[test]
-fn a_holder_that_reaches_fewer_backends_and_a_missing_health_view_are_reported() {
+fn a_holder_without_backends_and_a_missing_health_view_are_reported() {
     let common = Common {
         gossip: Some(INTERVAL),
         check_interval: Some(INTERVAL),
@@ -287,7 +287,7 @@ fn a_holder_that_reaches_fewer_backends_and_a_missing_health_view_are_reported()
         ..Common::plain(INTERVAL)
     };
     let mut world = cluster(&common);
-    world.machines[0].reaches[0] = false;
+    world.machines[0].reaches.fill(false);
     assert_not_converged(&world, "n1 holds it instead of n2");
     world.run_to(world.now + Duration::from_secs(5));
     assert_eq!(converged(&world), Ok(vec![Some(1)]), "n1 has yielded");

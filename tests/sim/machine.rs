@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use chinthe_core::timing::Timing;
 use chinthe_core::{
-    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, Incarnation, Mac, MemberId,
-    PathCheckSettings, Placement, PreemptPolicy, ProbeMethod, ServiceId, ServiceSettings, Settings,
-    Time, Tracked, VipId, VipSettings, Voters, Weight,
+    BackendAddress, BackendId, BackendSettings, CheckId, CheckSettings, CommandFailure,
+    Incarnation, Input, Mac, MemberId, PathCheckSettings, Placement, PreemptPolicy, ProbeMethod,
+    ServiceId, ServiceSettings, Settings, Time, Tracked, VipId, VipSettings, Voters, Weight,
 };
 
 use crate::daemon::Daemon;
@@ -203,6 +203,10 @@ pub(crate) struct Machine {
     /// that: the delay can come after its last look at the clock.
     pub(crate) answered_late_at: Time,
     pub(crate) path_faults: PathFaults,
+    /// A path check through a VIP on it has failed since its daemon has started.
+    pub(crate) has_failed_path_check: bool,
+    /// How often it has acquired each VIP.
+    pub(crate) holds: Vec<usize>,
     /// When its daemon last began a round.
     pub(crate) daemon_ran_at: Time,
     /// A stall that waits for its moment.
@@ -250,6 +254,8 @@ impl Machine {
             delayed_until: Time::ZERO,
             answered_late_at: Time::ZERO,
             path_faults: PathFaults::default(),
+            has_failed_path_check: false,
+            holds: vec![0; common.vips],
             daemon_ran_at: Time::ZERO,
             stall: None,
             daemon: None,
@@ -257,6 +263,16 @@ impl Machine {
             daemon_wakes_at: None,
             last_order_at: Time::ZERO,
             last_report_at: Time::ZERO,
+        }
+    }
+
+    /// The result of a `[[check]]`, whose run takes no time.
+    pub(crate) fn run_check(&self, check: usize, is_extra: bool) -> Input {
+        Input::CommandChecked {
+            check: check_id(check),
+            failure: (!self.checks[check]).then_some(CommandFailure::Number(1)),
+            age: Duration::ZERO,
+            is_extra,
         }
     }
 
@@ -430,11 +446,16 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
     };
     let digest =
         config | extra_in.map_or(0, |vip| vip as u64 + 1) << 32 | u64::from(is_renamed) << 48;
+    let candidates = (0..nodes).filter(|other| common.witness != Some(*other));
+    let highest_priority = candidates
+        .map(|other| machines[other].node.base_priority)
+        .fold(0, u8::max);
     let vip = |vip: usize| VipSettings {
         drain_timeout: Duration::from_secs(3600),
         id: VipId(vip_id(vip).0 + RENAMED * u64::from(is_renamed)),
         addresses: addresses_of(vip),
         base_priority: if is_witness { 1 } else { node.base_priority },
+        highest_priority,
         advertisement_interval: common.interval,
         name: vip_name(vip),
         preempt_policy: PreemptPolicy {
@@ -450,9 +471,8 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         is_all_active: common.is_all_active,
         spreads_by_source: false,
         path_check: None,
-        program_checks: Vec::new(),
         checks_spreading: common.is_all_active,
-        has_service: true,
+        services: vec![SERVICE_ID],
         local_ports: Vec::new(),
         is_routed: false,
     };

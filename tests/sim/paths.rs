@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use chinthe_core::paths::{Clients, Host, Way};
-use chinthe_core::{Input, ListenerState, OverrideTarget, OverrideValue, PathFailure, PortId};
+use chinthe_core::{Input, ListenerState, Listeners, OverrideTarget, OverrideValue, PortId};
 
 use crate::converged::converged;
 use crate::faults::{Fault, OperatorCommand};
@@ -95,10 +95,6 @@ fn run(world: &mut World, faults: Faults<'_>, seconds: u64) -> (Vec<usize>, usiz
     (holders, most_checks)
 }
 
-fn failure(world: &World, index: usize) -> Option<PathFailure> {
-    world.machines[index].daemon.as_ref()?.core.vips()[0].path_failure()
-}
-
 #[test]
 fn a_failed_path_moves_a_vip_at_most_once_and_only_to_a_node_that_may_be_better() {
     let all = &[0, 1, 2, 3];
@@ -184,37 +180,12 @@ fn a_failed_path_moves_a_vip_at_most_once_and_only_to_a_node_that_may_be_better(
 }
 
 #[test]
-fn a_holder_hands_over_once_to_a_node_that_can_not_be_measured() {
-    let mut world = cluster_with(
-        2,
-        1,
-        &Common {
-            path_checks: Some(Listens::OnVips),
-            ..checked(false)
-        },
-    );
-    let faults = Faults {
-        as_holder: &[1],
-        as_checker: &[1],
-        ..Faults::default()
-    };
-    assert_eq!(run(&mut world, faults, 100).0, [0, 1]);
-    assert_eq!(
-        failure(&world, 0),
-        Some(PathFailure::Unresolved),
-        "no check of the new hold has succeeded"
-    );
-    run(&mut world, Faults::default(), 2);
-    assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
-}
-
-#[test]
-fn a_holder_at_its_limit_of_connections_keeps_the_vip() {
+fn a_holder_with_a_full_accept_queue_keeps_the_vip() {
     let mut world = cluster_with(2, 1, &checked(false));
     world.send_input_now(
         0,
         Input::Host(Host {
-            listeners: [(80, ListenerState::Full)].into(),
+            listeners: Listeners([(([0; 4], 80).into(), ListenerState::Full)].into()),
             ..Host::default()
         }),
     );
@@ -250,12 +221,8 @@ fn a_vip_returns_when_the_closed_ports_are_open_again() {
         },
         5,
     );
-    assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
     assert_eq!(run(&mut world, Faults::default(), 5).0, [1, 0]);
-    assert_eq!(
-        (failure(&world, 0), converged(&world)),
-        (None, Ok(vec![Some(0)]))
-    );
+    assert_eq!(converged(&world), Ok(vec![Some(0)]));
 }
 
 #[test]
@@ -292,7 +259,6 @@ fn a_node_that_has_failed_the_checks_is_tried_again_when_it_reaches_its_backends
     };
     world.inject(&reach(false));
     assert_eq!(run(&mut world, faults, 20).0, [0, 1]);
-    assert_eq!(failure(&world, 0), Some(PathFailure::Avoided));
     world.inject(&reach(true));
     assert_eq!(run(&mut world, Faults::default(), 20).0, [1, 0]);
 }

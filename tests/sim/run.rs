@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use chinthe_core::{Placement, ProbeMethod};
 
-use crate::converged::{converged, is_hand_back_delayed};
+use crate::converged::{converged, may_be_backed_off};
 use crate::faults::{CLOCK_DIFFERENCE, Fault, Faults};
 use crate::gaps::check_gap;
 use crate::machine::{Common, Listens, Node};
@@ -46,14 +46,12 @@ const SETTLE_TIME: Duration = Duration::from_millis(2500);
 const HOLD_DOWN: Duration = Duration::from_secs(32);
 /// How long a starting node waits for the cluster's state.
 const SYNC_TIME: Duration = Duration::from_secs(2);
-/// How long another node has to reach more backends before the holder yields.
+/// How long a holder can need to compare its backends with those of the other nodes.
 const REACH_DELAY: Duration = Duration::from_secs(3);
 /// The additional time for each further VIP that moves.
 const MOVE_TIME: Duration = Duration::from_millis(200);
 /// The time until all clients send to the holder.
 const CLIENT_TIME: Duration = Duration::from_secs(2);
-/// How long a node that has returned without its backends leaves the VIP to a holder that has them.
-const RETURN_TIME: Duration = Duration::from_secs(10);
 /// Nothing may move for this long at the end. Most runs check a shorter time.
 const QUIET_TIME: Duration = Duration::from_secs(30);
 const SHORT_QUIET_TIME: Duration = Duration::from_secs(2);
@@ -298,7 +296,7 @@ fn run_scenario(scenario: &Scenario, random: &mut Random, world: &mut World) -> 
     world.run_to(settled_at + CLIENT_TIME);
     check_clients(world, &holders)?;
     if is_any_hand_back_delayed(world, &holders) {
-        // A VIP will still move, but only after minutes.
+        // A VIP may still move, but only after minutes.
         return Ok(());
     }
     let quiet_time = if seed.is_multiple_of(16) {
@@ -334,14 +332,6 @@ fn wait_for_convergence(
     }
     world.run_to(world.now + limit);
     scenario.wait_for_election(world);
-    if world
-        .machines
-        .iter()
-        .any(|machine| machine.reaches.contains(&false))
-        && converged(world).is_err()
-    {
-        world.run_to(world.now + RETURN_TIME);
-    }
     // A stalled node notices the last removal only after the healing.
     if was_any_held_down || is_any_held_down(world) {
         world.run_to(world.now + HOLD_DOWN + limit + scenario.extra_time());
@@ -377,7 +367,9 @@ fn check_clients(world: &World, holders: &[Option<usize>]) -> Result<(), String>
 fn is_any_hand_back_delayed(world: &World, holders: &[Option<usize>]) -> bool {
     holders.iter().enumerate().any(|(vip, holder)| {
         let mut others = 0..world.machines.len();
-        holder.is_some_and(|holder| others.any(|to| is_hand_back_delayed(world, vip, holder, to)))
+        holder.is_some_and(|holder| {
+            others.any(|to| to != holder && may_be_backed_off(world, vip, to))
+        })
     })
 }
 

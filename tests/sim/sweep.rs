@@ -59,7 +59,8 @@ fn sweep() {
         // A cause that never occurs is not tested. A lost guard alone moves no VIP, because the
         // next guard continues its holds. For the core, an interface without addresses is the same
         // as one that is down. Groups have their own test, and so has a VIP that
-        // loses all its addresses. All simulated nodes have the same version.
+        // loses all its addresses. All simulated nodes have the same version, their gateways,
+        // routes and listeners work, and no router spreads their clients.
         let exceptions = [
             Cause::GuardLost,
             Cause::WithoutAddress,
@@ -67,6 +68,10 @@ fn sweep() {
             Cause::Group,
             Cause::AddressesReplaced,
             Cause::OtherVersion,
+            Cause::GatewaySilent,
+            Cause::NoDefaultRoute,
+            Cause::NoListener,
+            Cause::CheckFailed,
         ];
         for cause in Cause::VARIANTS
             .iter()

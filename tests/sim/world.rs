@@ -18,8 +18,8 @@ use crate::gossip::GossipMessage;
 use crate::guard::GuardProcess;
 use crate::invariants::Invariants;
 use crate::machine::{
-    Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, check_id,
-    incarnation, mac, settings, vip_address,
+    Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, incarnation,
+    mac, settings, vip_address,
 };
 use crate::network::Network;
 use crate::random::Random;
@@ -395,6 +395,7 @@ impl World {
         if self.machines[index].daemon.is_some() {
             return;
         }
+        self.machines[index].has_failed_path_check = false;
         let incarnation = self.new_process();
         let (node, config) = self.machines[index].file.clone();
         (self.machines[index].node, self.machines[index].config) = (node, config);
@@ -589,15 +590,8 @@ impl World {
                 incarnation,
                 check,
             } => {
-                let success = self.machines[machine].checks[check];
-                self.send_input(
-                    machine,
-                    incarnation,
-                    Input::CommandChecked {
-                        check: check_id(check),
-                        failure: (!success).then_some(chinthe_core::CommandFailure::Number(1)),
-                    },
-                );
+                let result = self.machines[machine].run_check(check, false);
+                self.send_input(machine, incarnation, result);
                 if self.has_incarnation(machine, incarnation) {
                     let interval = self.common.check_interval.unwrap_or_default();
                     self.schedule_in(
@@ -668,6 +662,7 @@ impl World {
                     backend,
                     address,
                     failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+                    age: Duration::ZERO,
                 },
             );
         }

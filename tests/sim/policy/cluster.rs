@@ -70,6 +70,8 @@ struct Daemon {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Probe {
     Check(usize),
+    /// A run that the core has asked for. It isn't repeated.
+    ExtraCheck(usize),
     Backend(usize),
     Path(u64),
 }
@@ -79,6 +81,7 @@ enum Probe {
 struct Run {
     probe: Probe,
     passes: bool,
+    began_at: Time,
 }
 
 enum Event {
@@ -233,6 +236,7 @@ impl<'a> Cluster<'a> {
             Output::CheckBackend { backend } => {
                 self.start_run(node, Probe::Backend(backend.0 as usize))
             }
+            Output::RunCheck { check } => self.start_run(node, Probe::ExtraCheck(check.0 as usize)),
             Output::BackendChanged { .. } => self.publish_views(node),
             Output::Transition(transition) => self.record_transition(node, &transition),
             _ => {}
@@ -303,6 +307,7 @@ impl Cluster<'_> {
                     }
                 }
             }
+            &Step::Move { vip, to: Some(to) } if !self.is_move_accepted(vip, to) => return,
             &Step::Move { vip, to } => {
                 self.facts.destinations[vip] = to;
                 self.record.commands.push((self.now, vip));
@@ -389,17 +394,27 @@ impl Cluster<'_> {
         self.overrides.push(input);
     }
 
+    fn is_move_accepted(&self, vip: usize, to: usize) -> bool {
+        let asked = self.daemons.iter().flatten().next();
+        asked.is_some_and(|daemon| {
+            daemon
+                .core
+                .order(self.now)
+                .check_move(vip_id(vip), member(to))
+                .is_ok()
+        })
+    }
+
     /// Records what `explain` and `drain` show for the VIPs of a node.
     fn record_forecasts(&mut self, node: usize) {
         let at = self.now;
         for vip in 0..self.setup.vips() {
             if self.facts.holders[vip] == Some(node) {
-                let core = &self.daemon(node).core;
-                let has_spare = core
-                    .spares(at)
-                    .would_serve(vip_id(vip), &[member(node)])
-                    .is_ok();
-                let next = None;
+                let order = self.daemon(node).core.order(at);
+                let has_spare = order.would_serve(vip_id(vip), &[member(node)]).is_ok();
+                let next = order
+                    .next_holder(vip_id(vip), &[member(node)])
+                    .map(|id| id.0 as usize);
                 self.record.forecasts.push(Forecast {
                     at,
                     vip,
@@ -471,7 +486,9 @@ impl Cluster<'_> {
 
     fn start_run(&mut self, node: usize, probe: Probe) {
         let (fault, schedule) = match probe {
-            Probe::Check(check) => (Condition::CheckFails(check), self.setup.checks[check]),
+            Probe::Check(check) | Probe::ExtraCheck(check) => {
+                (Condition::CheckFails(check), self.setup.checks[check])
+            }
             Probe::Backend(backend) => (Condition::BackendLost(backend), self.setup.health_check),
             Probe::Path(number) => return self.start_path_check(node, number),
         };
@@ -486,21 +503,36 @@ impl Cluster<'_> {
     }
 
     fn end_run_after(&mut self, duration: Duration, node: usize, probe: Probe, passes: bool) {
-        let number = self.schedule(duration, node, Event::EndRun(Run { probe, passes }));
+        let number = self.schedule(
+            duration,
+            node,
+            Event::EndRun(Run {
+                probe,
+                passes,
+                began_at: self.now,
+            }),
+        );
         self.daemon(node).probes.insert(probe, number);
     }
 
     fn end_run(&mut self, node: usize, run: Run) {
+        let age = self.now.since(run.began_at);
         let interval = match run.probe {
-            Probe::Check(check) => {
+            Probe::Check(check) | Probe::ExtraCheck(check) => {
                 let failure = (!run.passes).then_some(CommandFailure::Number(1));
+                let is_extra = run.probe == Probe::ExtraCheck(check);
                 self.input(
                     node,
                     Input::CommandChecked {
                         check: check_id(check),
                         failure,
+                        age,
+                        is_extra,
                     },
                 );
+                if is_extra {
+                    return;
+                }
                 self.setup.checks[check].interval
             }
             Probe::Backend(backend) => {
@@ -508,6 +540,7 @@ impl Cluster<'_> {
                     backend: backend_id(backend),
                     address: Some(backend_address(backend)),
                     failure: (!run.passes).then_some(CheckFailure::Refused),
+                    age,
                 };
                 self.input(node, input);
                 self.setup.health_check.interval
@@ -623,8 +656,16 @@ impl Cluster<'_> {
                 .insert(vip_address(vip), (address(node), false));
             for port in self.setup.ports_of(&[vip]) {
                 let state = self.listener_state(node, port);
-                host.listeners
-                    .extend(state.map(|state| (port_number(port), state)));
+                // A service at one VIP has its state there. All other states are the same at each address.
+                let is_exact =
+                    self.setup.ports[port].is_only_at_vip() && self.setup.is_service(port);
+                let ip = if is_exact {
+                    vip_address(vip)
+                } else {
+                    [0; 4].into()
+                };
+                let at = (ip, port_number(port)).into();
+                host.listeners.0.extend(state.map(|state| (at, state)));
             }
         }
         self.input(node, Input::Host(host));
@@ -687,12 +728,22 @@ impl Cluster<'_> {
             });
             served.extend(ids.filter(|id| daemon.core.paths().is_failing(*id)));
         }
+        let silent = daemon.core.silent_addresses();
+        let used = silent.filter(|ip| {
+            self.served_ports(node)
+                .any(|(vip, _)| vip_address(vip) == *ip)
+        });
+        let last_served = used.map(|ip| (ip, Duration::ZERO)).collect();
         if served != daemon.served || now >= daemon.clients_due_at {
             let daemon = self.daemon(node);
             daemon.served.clone_from(&served);
             daemon.clients_due_at = now + seconds(4);
             let total = now.since(START).as_millis() as u64;
-            let input = Input::Clients(Clients { total, served });
+            let input = Input::Clients(Clients {
+                total,
+                served,
+                last_served,
+            });
             self.schedule(milliseconds(80), node, Event::Input(input.into()));
         }
     }

@@ -324,7 +324,7 @@ impl Oracle<'_> {
             return Ok(());
         }
         require!(
-            forecast.next.is_none_or(|next| next == to),
+            forecast.next == Some(to),
             "truth: node {to} follows after {forecast:?}"
         );
         let has_same_file = self
