@@ -687,16 +687,17 @@ impl Core {
         let drained = backends.filter(|backend| backend.admin() != AdminState::Ready);
         let sum = drained.fold(0, |sum, backend| sum ^ hash(backend.id().0));
         self.effects.advertise_now |= std::mem::replace(drained_backends, sum) != sum;
+        let context = self.node.context(now);
         for index in 0..self.vips.len() {
             let leader = self
                 .vip_positions
                 .get(&self.vips[index].settings().elected_as());
             let name = self.vips[*leader.unwrap_or(&index)].name();
-            let destination = overrides.pin(name, now);
-            let stamp = overrides.move_stamp(name);
+            let destination = self.node.overrides.pin(name, now);
+            let stamp = self.node.overrides.move_stamp(name);
             self.vips[index]
                 .candidate
-                .record_move(destination, stamp, settings.me);
+                .record_move(destination, stamp, &context);
         }
     }
 

@@ -224,24 +224,10 @@ impl Planner<'_> {
                 is_only_at_vip: true,
                 ..
             } => return Some(ListenerState::OnlyAtVip),
-            Way::Node { member, .. } => match of_member(members.get(member)?)? {
-                ListenerState::Missing if !self.expects_listener(member, path.address.port()) => {
-                    Some(ListenerState::OnlyAtVip)
-                }
-                state => Some(state),
-            },
             _ => of_member(members.get(path.member()?)?),
         };
         // A service can have the same port as a local program at another VIP.
         state.filter(|state| path.service.is_none() || *state == ListenerState::Full)
-    }
-
-    /// Whether a program should listen at a port of `local_ports` on a member.
-    fn expects_listener(&self, member: MemberId, port: u16) -> bool {
-        self.vips.iter().any(|vip| {
-            let is_holder = vip.holder(self.context) == Some(member);
-            vip.candidate.expects_listener(port, is_holder)
-        })
     }
 
     fn through_vips(&self) -> Vec<Check> {

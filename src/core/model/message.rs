@@ -287,7 +287,7 @@ pub struct VipAdvertisement {
     pub failed_checks: u8,
     /// The result of the node's path checks of `reported_holder`.
     pub path: Verdict,
-    /// One of these checks passes, is excused, or has no result yet.
+    /// One of these checks passes or is excused.
     pub path_may_serve: bool,
     /// A path check through the VIP has passed at some time, as far as the node knows.
     pub has_answered: bool,

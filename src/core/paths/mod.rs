@@ -161,13 +161,22 @@ pub enum Outcome {
     },
     /// The check fails, but doesn't count, because the port is [full](ListenerState::Full).
     Full,
-    /// A node's own address has answered, but it has no listener for the VIP. That counts as a failure.
-    NoListener,
     /// Neither the address nor one of the backends behind it has answered. So the backends are at
     /// fault, and the path may work.
     NoBackend,
     /// This node can't run the check: it has the address itself, no route or no file descriptor.
     Impossible,
+}
+
+impl Outcome {
+    /// Whether clients may be served. That includes `Lossy`, because a backend that has just died
+    /// causes the same loss.
+    fn is_working(self) -> bool {
+        matches!(
+            self,
+            Self::Works | Self::Lossy | Self::Blocked { .. } | Self::Full
+        )
+    }
 }
 
 /// The facts about this machine's network that the path checks need. The driver reports them.

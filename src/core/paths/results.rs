@@ -41,7 +41,7 @@ pub(crate) struct HoldResult {
     pub(crate) verdict: Verdict,
     /// A port answers.
     pub(crate) has_open_port: bool,
-    /// A port answers, is full, has clients, or has no result yet.
+    /// A port answers, is full, or has clients.
     pub(crate) may_serve: bool,
 }
 
@@ -65,16 +65,20 @@ impl Entry {
         self.outcome = Some(match (outcome, self.check.listener, is_own_address) {
             (Outcome::Fails(_), Some(ListenerState::Full), _) if stays_closed => outcome,
             (Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full), _) => Outcome::Full,
-            (Outcome::Works, Some(ListenerState::Missing), true) => Outcome::NoListener,
-            // A refusal has passed the firewall. The checks through the VIP report faults of backends.
-            (Outcome::Fails(FailureKind::Refused), Some(ListenerState::OnlyAtVip), true)
+            // At an own address only the firewall is tested, and a refusal has passed it. Listeners and
+            // backends have tests of their own.
+            (
+                Outcome::Fails(FailureKind::Refused),
+                Some(ListenerState::OnlyAtVip | ListenerState::Missing),
+                true,
+            )
             | (Outcome::Lossy | Outcome::NoBackend, _, true) => Outcome::Works,
             _ => outcome,
         });
     }
 
     fn fails(&self) -> bool {
-        matches!(self.outcome, Some(Outcome::Fails(_) | Outcome::NoListener))
+        matches!(self.outcome, Some(Outcome::Fails(_)))
     }
 
     fn counted_outcome(&self) -> Option<Outcome> {
@@ -387,6 +391,7 @@ impl Paths {
 
     /// The results for each checked VIP. The VIPs of a group share one, under the id of their leader.
     pub(crate) fn results_of_holds(&self, own: OwnRole) -> BTreeMap<VipId, HoldResult> {
+        let mut incomplete = BTreeSet::new();
         let mut holds = BTreeMap::<_, (_, Vec<_>)>::new();
         for (path, entry) in self.valid_entries() {
             let Way::Vip { leader, holder, .. } = path.way else {
@@ -400,10 +405,8 @@ impl Paths {
             };
             let (result, outcomes) = holds.entry(leader).or_insert((empty, Vec::new()));
             result.has_open_port |= entry.outcome == Some(Outcome::Works);
-            result.may_serve |= !matches!(
-                entry.counted_outcome(),
-                Some(Outcome::Fails(_) | Outcome::NoBackend | Outcome::Impossible)
-            );
+            result.may_serve |= entry.counted_outcome().is_some_and(Outcome::is_working);
+            incomplete.extend(entry.outcome.is_none().then_some(leader));
             let outcome = entry
                 .counted_outcome()
                 .filter(|outcome| *outcome != Outcome::Full);
@@ -418,7 +421,12 @@ impl Paths {
         holds
             .into_iter()
             .filter_map(|(vip, (result, outcomes))| {
-                let verdict = verdict(&outcomes)?;
+                // The first failure must not look like that of all ports.
+                let verdict = if incomplete.contains(&vip) {
+                    Verdict::Unknown
+                } else {
+                    verdict(&outcomes)?
+                };
                 Some((vip, HoldResult { verdict, ..result }))
             })
             .collect()
@@ -434,14 +442,9 @@ fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
             .filter(move |(_, outcome)| *outcome == wanted)
             .map(|(ip, _)| *ip)
     };
-    // `Lossy` counts as working, and so moves no VIP: a backend that has just died causes the same
-    // loss.
-    let working = outcomes.iter().filter(|(_, outcome)| {
-        matches!(
-            outcome,
-            Some(Outcome::Works | Outcome::Lossy | Outcome::Blocked { .. } | Outcome::Full)
-        )
-    });
+    let working = outcomes
+        .iter()
+        .filter(|(_, outcome)| outcome.is_some_and(Outcome::is_working));
     let working: BTreeSet<IpAddr> = working.map(|(ip, _)| *ip).collect();
     // A former holder can't check a VIP while it still has the address. If the address is removed
     // just as the checks begin, the first ones are `Impossible` and the later ones work. The
@@ -449,7 +452,7 @@ fn verdict(outcomes: &[(IpAddr, Option<Outcome>)]) -> Option<Verdict> {
     let is_partial = with(Some(Outcome::Impossible)).any(|ip| working.contains(&ip));
     if outcomes
         .iter()
-        .any(|(_, outcome)| matches!(outcome, Some(Outcome::Fails(_) | Outcome::NoListener)))
+        .any(|(_, outcome)| matches!(outcome, Some(Outcome::Fails(_))))
     {
         Some(Verdict::Down)
     } else if is_partial || with(None).next().is_some() {

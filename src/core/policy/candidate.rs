@@ -34,6 +34,8 @@ const HOLD_DOWN: Duration = Duration::from_secs(30);
 /// so again, so this node goes into hold-down.
 const MAX_REMOVALS: usize = 3;
 const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
+/// How long after a `move` a hand-over counts as ordered. A later one is an ordinary return.
+const COMMAND_TIME: Duration = Duration::from_secs(10);
 
 /// This node as a candidate for one VIP.
 #[derive(Debug, Clone)]
@@ -69,8 +71,8 @@ pub(crate) struct Candidate {
     pub(super) moved_to: Option<MemberId>,
     /// The stamp of the operator's latest `move`.
     move_stamp: Option<Stamp>,
-    /// That command isn't carried out yet.
-    pub(super) is_ordered: bool,
+    /// Until when that command replaces the delays of a return.
+    ordered_until: Time,
     /// The hold-down: until when this node isn't eligible because it could not keep the addresses,
     /// and the cause.
     hold_down: Option<(Time, Cause)>,
@@ -132,7 +134,7 @@ pub(crate) struct SavedCandidate {
     neighbours: Neighbours,
     path: PathPolicy,
     standings: BTreeMap<MemberId, Standing>,
-    is_ordered: bool,
+    ordered_until: Time,
     hold_down: Option<(Time, Cause)>,
     back_off: BackOff,
 }
@@ -159,7 +161,7 @@ impl Candidate {
             group: Group::default(),
             moved_to: None,
             move_stamp: None,
-            is_ordered: false,
+            ordered_until: Time::ZERO,
             hold_down: None,
             removals: Vec::new(),
             back_off: BackOff::default(),
@@ -185,7 +187,7 @@ impl Candidate {
             neighbours: self.neighbours.clone(),
             path: self.path.clone(),
             standings: self.standings.clone(),
-            is_ordered: self.is_ordered,
+            ordered_until: self.ordered_until,
             hold_down: self.hold_down,
             back_off: self.back_off.clone(),
         }
@@ -198,17 +200,26 @@ impl Candidate {
         self.neighbours = saved.neighbours;
         self.path = saved.path;
         self.standings = saved.standings;
-        self.is_ordered = saved.is_ordered;
+        self.ordered_until = saved.ordered_until;
         self.hold_down = saved.hold_down;
         self.back_off = saved.back_off;
     }
 
     /// Records the destination of the `move` that is in force, and the stamp of the latest one.
-    pub(crate) fn record_move(&mut self, to: Option<MemberId>, stamp: Option<Stamp>, me: MemberId) {
+    pub(crate) fn record_move(
+        &mut self,
+        to: Option<MemberId>,
+        stamp: Option<Stamp>,
+        context: &Context<'_>,
+    ) {
         let is_new = std::mem::replace(&mut self.move_stamp, stamp) < stamp;
         self.moved_to = to;
-        self.is_ordered |= is_new;
-        if is_new && to == Some(me) {
+        // A starting node receives old commands.
+        if !is_new || !context.node.is_ready() {
+            return;
+        }
+        self.ordered_until = context.now + COMMAND_TIME;
+        if to == Some(context.me) {
             self.path.clear_marks();
         }
     }
@@ -254,18 +265,14 @@ impl Candidate {
         self.update_candidacy(is_holding, context);
         self.update_eligibility(is_holding, context);
         self.update_standings(is_holding, context);
-        let mut leads = self.standings.values().map(|standing| standing.lead);
-        self.is_ordered &= match self.moved_to {
-            Some(destination) => holder != Some(destination),
-            None => leads.any(|lead| lead == Lead::Ahead),
-        };
         order
     }
 
     fn update_back_off(&mut self, holder: Option<MemberId>, context: &Context<'_>) {
         let Context { now, members, .. } = *context;
         if let Some(holder) = holder {
-            self.back_off.record_holder(holder, self.is_ordered, now);
+            let is_ordered = self.is_ordered_to(holder, now);
+            self.back_off.record_holder(holder, is_ordered, now);
         }
         // An operator at work isn't a fault.
         let is_in_service = |id| {
@@ -434,18 +441,6 @@ impl Candidate {
                 Lead::Escape((theirs.faults > own.faults).then(|| test.cause()))
             }
         }
-    }
-
-    /// Whether the holder or a backup should have a listener at this port of the VIP's group. Only
-    /// the leader knows that.
-    pub(crate) fn expects_listener(&self, port: u16, is_holder: bool) -> bool {
-        let ports = self.tests.ports.iter();
-        let mut local = ports.filter(|known| (known.service, known.address.port()) == (None, port));
-        let on_backup = |address| {
-            self.path
-                .expects_listener(address, &self.settings, &self.tests)
-        };
-        !self.follows_leader() && local.any(|port| is_holder || on_backup(port.address))
     }
 
     /// How many tracked checks don't pass, if that decides about this node's share. A check without a
@@ -618,13 +613,13 @@ impl Candidate {
     }
 
     /// Whether an operator has just ordered a move to a node, or the return to the best one.
-    pub(super) fn is_ordered_to(&self, id: MemberId) -> bool {
-        self.is_ordered && self.moved_to.is_none_or(|destination| destination == id)
+    pub(super) fn is_ordered_to(&self, id: MemberId, now: Time) -> bool {
+        now < self.ordered_until && self.moved_to.is_none_or(|destination| destination == id)
     }
 
     /// Whether a candidate gets the VIP regardless of its file and of delays.
-    fn has_precedence(&self, (id, _, vip): &Advertising<'_>) -> bool {
-        self.is_ordered_to(*id) || vip.effective_priority == ADDRESS_OWNER
+    fn has_precedence(&self, (id, _, vip): &Advertising<'_>, now: Time) -> bool {
+        self.is_ordered_to(*id, now) || vip.effective_priority == ADDRESS_OWNER
     }
 
     /// Whether this holder would give the VIP to a better candidate without a failure of its own.
@@ -633,7 +628,8 @@ impl Candidate {
         other @ (_, member, vip): &Advertising<'_>,
         context: &Context<'_>,
     ) -> bool {
-        vip.fitness.preempts && (context.node.has_same_file(member) || self.has_precedence(other))
+        vip.fitness.preempts
+            && (context.node.has_same_file(member) || self.has_precedence(other, context.now))
     }
 
     /// Until when and why the return to a candidate still waits, if it does.
@@ -650,7 +646,7 @@ impl Candidate {
             (preempt_delay, Reason::PreemptDelay)
         };
         let until = self.standings.get(id)?.since + delay;
-        (now < until && !self.has_precedence(other)).then_some((until, reason))
+        (now < until && !self.has_precedence(other, now)).then_some((until, reason))
     }
 
     pub(super) fn lead(&self, id: MemberId) -> Lead {

@@ -188,7 +188,7 @@ impl<'a> Choice<'a> {
         };
         // A node that has to wait doesn't keep the VIP from the next one, unless an operator wants it there.
         let is_due = |other @ (id, ..): &Advertising<'a>| {
-            own.is_ordered_to(*id) || self.refusal_of_return(other).is_none()
+            own.is_ordered_to(*id, self.context.now) || self.refusal_of_return(other).is_none()
         };
         let wanted = self.alive().filter(is_wanted);
         let next = wanted.max_by_key(|other| (is_due(other), Rank::of(other)));
@@ -214,7 +214,7 @@ impl<'a> Choice<'a> {
 
     fn refusal_of_return(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
         let Context { node, now, .. } = *self.context;
-        if self.own.is_ordered_to(*id) {
+        if self.own.is_ordered_to(*id, now) {
             return self.refusal_of_escape(other);
         }
         let delay = self.own.delay_of_return(other, now);
@@ -310,7 +310,7 @@ impl<'a> Choice<'a> {
     }
 
     /// Whether a better member than `successor` would soon take the VIP from it, so that the VIP
-    /// would move twice. Such a member is late, or may not know of this node's new hold.
+    /// would move twice. Such a member is late, awaits its proof, or may not know of this node's new hold.
     fn expects_node_above(&self, successor: &Advertising<'_>) -> bool {
         let Context {
             members, node, now, ..
@@ -321,7 +321,9 @@ impl<'a> Choice<'a> {
             let is_above = (vip.state == VipState::Backup || vip.starting)
                 && self.own.may_return_to(&other, self.context)
                 && Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
-            is_above && member.is_present(now) && (is_new || !member.is_alive(now))
+            is_above
+                && member.is_present(now)
+                && (is_new || !member.is_alive(now) || self.awaits_proof(&other))
         })
     }
 }

@@ -26,27 +26,33 @@ const GRACE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
 /// The same until the checks have first passed during this hold. A cloud provider can need this long
 /// to move an address.
 const FIRST_GRACE_WITH_NOTIFY: Duration = Duration::from_secs(30);
+/// How long the nodes need to restart the checks of their own addresses after a new failure.
+const RESTART_TIME: Duration = Duration::from_millis(100);
 /// A path check has failed for at least this long when its result arrives.
 const CHECK_TIME: Duration = Duration::from_millis(1400);
 /// A client that was served while the checks failed prevents a trial for this long.
 const CLIENT_TIME: Duration = Duration::from_secs(10);
 
-/// What a node can measure about one of its ports without holding the VIP, from best to worst.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-enum PortState {
-    Open,
-    Closed,
-    NoListener,
+/// What a node can measure about one of its ports without holding the VIP.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+struct PortState {
+    /// The firewall keeps other nodes from the port.
+    is_closed: bool,
+    lacks_listener: bool,
 }
 
 impl PortState {
     fn of(port: &Port, abilities: &Abilities, listeners: &Listeners) -> Self {
         let mut closed = abilities.closed_ports.iter().flatten();
-        match (listeners.state_at(port.address), port.service) {
-            (Some(ListenerState::Missing), None) => Self::NoListener,
-            (Some(ListenerState::Blocked), Some(_)) => Self::Closed,
-            _ if closed.any(|id| [Some(port.id), port.own_id].contains(&Some(*id))) => Self::Closed,
-            _ => Self::Open,
+        let listener = listeners.state_at(port.address);
+        let is_closed = match (listener, port.service) {
+            (Some(ListenerState::Full), _) => false,
+            (Some(ListenerState::Blocked), Some(_)) => true,
+            _ => closed.any(|id| [Some(port.id), port.own_id].contains(&Some(*id))),
+        };
+        Self {
+            is_closed,
+            lacks_listener: (listener, port.service) == (Some(ListenerState::Missing), None),
         }
     }
 }
@@ -95,6 +101,7 @@ impl PathPolicy {
             None => term.and(Some(&paths.host.listeners)),
         };
         let grace = term.map_or(GRACE, |_| self.grace(tests));
+        let is_due = self.fails_since.is_some_and(|since| now >= since + grace);
         let mut samples = Vec::new();
         let mut failing = BTreeMap::new();
         let mut is_blind = false;
@@ -104,9 +111,9 @@ impl PathPolicy {
                 Some(None) => _ = self.bound_to_vip.remove(&port.address),
                 _ => {}
             }
-            let mut state = PortState::of(port, &paths.abilities, &paths.host.listeners);
+            let state = PortState::of(port, &paths.abilities, &paths.host.listeners);
             if port.service.is_none() {
-                let listens = state != PortState::NoListener;
+                let listens = !state.lacks_listener;
                 let is_known =
                     listens || is_holder || self.expects_listener(port.address, vip, tests);
                 let passes = is_known.then_some(listens);
@@ -116,40 +123,31 @@ impl PathPolicy {
             if port.own_id.is_none() {
                 continue;
             }
-            let fails_at_vip = self.silent_since.is_some()
-                || self.fails_since.is_some() && paths.fails_without_clients(port.id);
-            // The failure has restarted the check of the own address. At an open port that check
-            // ends at once, so the holder needn't wait for all its attempts.
-            if fails_at_vip && paths.abilities.awaits_check {
-                state = state.max(PortState::Closed);
-            }
-            let is_shared = state == PortState::Closed && !is_open_elsewhere(port, vip, context);
+            let fails_at_vip =
+                is_due && (self.silent_since.is_some() || paths.fails_without_clients(port.id));
+            let is_shared = state.is_closed && !is_open_elsewhere(port, vip, context);
             if fails_at_vip {
                 failing.insert(port.id, state);
                 is_blind |= is_shared;
             }
             let is_contradicted = is_holder && !vip.is_all_active && !fails_at_vip;
-            let passes = match state {
-                PortState::Open => Some(true),
-                PortState::Closed if !is_shared && !is_contradicted => Some(false),
-                PortState::Closed | PortState::NoListener => None,
-            };
-            let time = if vip.is_all_active {
-                SETTLING_TIME
-            } else {
-                grace
+            let is_known = !(is_shared || state.is_closed && is_contradicted);
+            let passes = is_known.then_some(!state.is_closed);
+            let time = match (vip.is_all_active, fails_at_vip) {
+                (true, _) => SETTLING_TIME,
+                (false, true) => RESTART_TIME,
+                (false, false) => GRACE,
             };
             let mut sample =
                 Sample::continuous(Test::Port(port.service, port.address), passes, time);
-            if state == PortState::Open && paths.abilities.awaits_check {
+            if !state.is_closed && paths.abilities.awaits_check {
                 sample.confirmed_at = None;
             }
             samples.push(sample);
         }
         if is_holder {
-            let is_due = self.fails_since.is_some_and(|since| now >= since + grace);
             // Checks that have never passed the firewalls say nothing about the clients.
-            if !is_due || is_blind && !self.has_answered {
+            if is_blind && !self.has_answered {
                 failing.clear();
             }
             self.marks = failing;
@@ -214,10 +212,9 @@ impl PathPolicy {
                 continue;
             };
             let mut state = PortState::of(port, abilities, &node.paths.host.listeners);
-            if before == PortState::Closed && !is_checked {
-                state = state.max(before);
-            }
-            if state < before {
+            state.is_closed |= before.is_closed && !is_checked;
+            let has_opened = before.is_closed && !state.is_closed;
+            if has_opened || before.lacks_listener && !state.lacks_listener {
                 return self.marks.clear();
             }
             if !is_shared(port.id) {
@@ -227,12 +224,7 @@ impl PathPolicy {
     }
 
     /// Whether a backup should have a listener at this address of the VIP.
-    pub(super) fn expects_listener(
-        &self,
-        address: SocketAddr,
-        vip: &VipSettings,
-        tests: &VipTests,
-    ) -> bool {
+    fn expects_listener(&self, address: SocketAddr, vip: &VipSettings, tests: &VipTests) -> bool {
         vip.is_all_active || !tests.has_notify && !self.bound_to_vip.contains(&address)
     }
 
@@ -256,7 +248,7 @@ impl PathPolicy {
     /// Marks a missing listener, which this node may be unable to measure as a backup.
     pub(super) fn mark_listener(&mut self, address: SocketAddr) {
         let port = PortId::new(ServiceId::default(), address);
-        self.marks.insert(port, PortState::NoListener);
+        self.marks.entry(port).or_default().lacks_listener = true;
     }
 
     pub(super) fn clear_marks(&mut self) {
@@ -305,6 +297,9 @@ fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Context<'_>) -> b
     others.any(|(_, member, _)| {
         let theirs = member.advertisement();
         let state = PortState::of(port, &theirs.abilities, &theirs.extension.listeners);
-        theirs.abilities.closed_ports.is_some() && state == PortState::Open
+        // The check of a full port shows nothing about the firewall.
+        let is_full =
+            theirs.extension.listeners.state_at(port.address) == Some(ListenerState::Full);
+        theirs.abilities.closed_ports.is_some() && !state.is_closed && !is_full
     })
 }

@@ -390,7 +390,6 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
             return None;
         }
         Outcome::Lossy => PathError::Lossy,
-        Outcome::NoListener => PathError::NoListener,
         Outcome::NoBackend => PathError::NoBackend,
         Outcome::Fails(kind) => kind.into(),
     };

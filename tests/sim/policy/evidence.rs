@@ -67,6 +67,8 @@ pub(super) enum Certainty {
 pub(super) struct Failures {
     pub(super) challenger: Vec<Test>,
     pub(super) holder: Vec<Test>,
+    /// A tracked check or service fails only on the challenger, which may thus be a replica.
+    pub(super) is_replica: bool,
 }
 
 /// What the earlier holds of a node have shown of one port.
@@ -81,10 +83,17 @@ impl<'a> Evidence<'a> {
     pub(super) fn new(setup: &'a Setup, group: &'a Group, record: &'a Record) -> Self {
         let tracked = group.track.iter().map(|(test, _)| *test);
         let mut tests: Vec<Test> = tracked.filter(|test| test.is_check()).collect();
-        tests.push(Test::Gateway);
+        // Each VIP of a group counts its gateway and its ports.
+        for vip in &group.vips {
+            tests.push(Test::Gateway);
+            tests.extend(setup.ports_of(&[*vip]).map(Test::Port));
+        }
         for port in setup.ports_of(&group.vips) {
-            tests.push(Test::Port(port));
-            tests.extend(setup.is_service(port).then_some(Test::Service(port)));
+            tests.push(if setup.is_service(port) {
+                Test::Service(port)
+            } else {
+                Test::Listener(port)
+            });
         }
         let mut evidence = Self {
             setup,
@@ -119,8 +128,10 @@ impl<'a> Evidence<'a> {
         let time = match test {
             Test::Check(check) => self.setup.checks[check].detection_time(),
             Test::Service(_) => self.setup.health_check.detection_time(),
-            Test::Port(_) if self.setup.has_notify(&self.group.vips) => PORT_TIME + NOTIFY_GRACE,
-            Test::Port(_) => PORT_TIME,
+            Test::Port(_) | Test::Listener(_) if self.setup.has_notify(&self.group.vips) => {
+                PORT_TIME + NOTIFY_GRACE
+            }
+            Test::Port(_) | Test::Listener(_) => PORT_TIME,
             Test::Gateway => GATEWAY_TIME,
         };
         time + self.setup.interval
@@ -139,8 +150,7 @@ impl<'a> Evidence<'a> {
         for (node, histories) in histories.iter_mut().enumerate() {
             let readings = self.tests.iter().map(|test| match *test {
                 Test::Port(port) => self.read_port(&moment, node, port, &mut histories[port]),
-                _ if facts.passes(node, *test) => Reading::Passes,
-                _ => Reading::Fails,
+                _ => self.read(facts, node, *test),
             });
             let readings = readings.collect();
             moment.readings.push(readings);
@@ -172,7 +182,8 @@ impl<'a> Evidence<'a> {
         history: &mut PortHistory,
     ) -> Reading {
         let Moment { at, facts, .. } = *moment;
-        let reading = self.read_port_without_history(facts, node, port);
+        let reading = self.read(facts, node, Test::Port(port));
+        let readings = [reading, self.read(facts, node, Test::Listener(port))];
         let has_peer =
             (0..self.setup.nodes).any(|other| other != node && moment.is_eligible(other));
         let is_checked = has_peer && moment.is_eligible(node) && facts.has_one_file();
@@ -181,34 +192,42 @@ impl<'a> Evidence<'a> {
         let has_lasted =
             |since: Option<Time>| since.is_some_and(|since| at > since + self.settling_time);
         let is_seen_repaired =
-            reading == Reading::Passes && has_lasted(history.visibly_fails_since);
+            readings == [Reading::Passes; 2] && has_lasted(history.visibly_fails_since);
         if !facts.runs(node) || is_seen_repaired || has_lasted(history.serves_since) {
             history.has_failed_as_holder = false;
         }
         history.has_failed_as_holder |= holds && !works;
         let serves = is_checked && holds && works && !facts.has(node, Condition::Full(port));
         history.serves_since = serves.then(|| history.serves_since.unwrap_or(at));
-        let visibly_fails = is_checked && reading == Reading::Fails;
+        let visibly_fails = is_checked && readings.contains(&Reading::Fails);
         history.visibly_fails_since =
             visibly_fails.then(|| history.visibly_fails_since.unwrap_or(at));
-        if reading == Reading::Passes && history.has_failed_as_holder {
+        // A failure that a test explains doesn't count twice.
+        let is_explained = readings.contains(&Reading::Fails);
+        if reading == Reading::Passes && !is_explained && history.has_failed_as_holder {
             Reading::Hidden
         } else {
             reading
         }
     }
 
-    fn read_port_without_history(&self, facts: &Facts, node: usize, port: usize) -> Reading {
-        let has = |condition: fn(usize) -> Condition| facts.has(node, condition(port));
-        let settings = self.setup.ports[port];
-        let runs_on_backups =
-            settings.server == Server::Program && !self.setup.has_notify(&self.group.vips);
-        let is_measurable = self.setup.firewall == Firewall::Everything
-            && facts.has_one_file()
-            && (runs_on_backups || settings.vip.is_none());
-        if !has(Condition::Closed) && !has(Condition::NoListener) {
-            Reading::Passes
-        } else if is_measurable && !has(Condition::Full) {
+    /// The reading of a test without regard to earlier holds.
+    fn read(&self, facts: &Facts, node: usize, test: Test) -> Reading {
+        let setup = self.setup;
+        if facts.passes(node, test) {
+            return Reading::Passes;
+        }
+        let is_measurable = match test {
+            Test::Port(port) => {
+                let is_full = (0..setup.nodes).any(|any| facts.has(any, Condition::Full(port)));
+                setup.firewall == Firewall::Everything && facts.has_one_file() && !is_full
+            }
+            Test::Listener(port) => {
+                setup.ports[port].server == Server::Program && !setup.has_notify(&self.group.vips)
+            }
+            Test::Check(_) | Test::Service(_) | Test::Gateway => true,
+        };
+        if is_measurable {
             Reading::Fails
         } else {
             Reading::Unsure
@@ -268,6 +287,8 @@ impl<'a> Evidence<'a> {
                 Certainty::Surely => (may_fail(challenger), always_fails(holder)),
             };
             failures.challenger.extend(on_challenger.then_some(*test));
+            let is_tracked = self.group.track.iter().any(|(tracked, _)| tracked == test);
+            failures.is_replica |= is_tracked && on_challenger && !on_holder;
             failures.holder.extend(on_holder.then_some(*test));
         }
         failures
@@ -339,6 +360,6 @@ impl Failures {
 
     /// Whether the challenger has fewer faults, and passes each tracked check that the holder passes.
     pub(super) fn is_challenger_healthier(&self) -> bool {
-        self.lead() > 0 && !self.only_on_challenger().any(Test::is_check)
+        self.lead() > 0 && !self.is_replica
     }
 }

@@ -62,7 +62,8 @@ impl Facts {
         match test {
             Test::Check(check) => !self.has(node, Condition::CheckFails(check)),
             Test::Service(port) => self.has_backend(node, port),
-            Test::Port(port) => self.admits_clients(node, port),
+            Test::Port(port) => !self.has(node, Condition::Closed(port)),
+            Test::Listener(port) => !self.has(node, Condition::NoListener(port)),
             Test::Gateway => !self.has(node, Condition::GatewaySilent),
         }
     }

@@ -24,7 +24,7 @@ use super::setup::{Firewall, Group, OWNER, Setup, Test};
 
 /// The back-off as the guide describes it: the fourth return waits 30 s, and each further one twice
 /// as long, up to 10 minutes. The count starts again after 20 minutes.
-const FREE_RETURNS: usize = 3;
+const FREE_LOSSES: usize = 3;
 const FIRST_BACK_OFF: Duration = seconds(30);
 const LONGEST_BACK_OFF: Duration = seconds(600);
 const BACK_OFF_MEMORY: Duration = seconds(1200);
@@ -46,8 +46,7 @@ struct Move {
     at: Time,
     from: usize,
     to: usize,
-    /// The old holder was in order, and no operator has asked for the move.
-    is_return: bool,
+    is_commanded: bool,
 }
 
 struct Oracle<'a> {
@@ -170,7 +169,7 @@ impl Oracle<'_> {
         let has_same_file = facts.have_same_file(node, holder);
         let waited = duration_of(is_better && has_same_file, &mut self.better_since[node], at);
         let losses = self.moves.iter().filter(|one| one.from == node).count();
-        let wait = self.wait(losses.saturating_sub(1)) + self.evidence.settling_time;
+        let wait = self.wait(losses) + self.evidence.settling_time;
         require!(
             waited <= wait,
             "convergence: node {node} has been better than node {holder} for {waited:?}"
@@ -209,7 +208,7 @@ impl Oracle<'_> {
             .recent(now)
             .iter()
             .any(|moment| !self.serves(moment, from));
-        let is_trial = serves_nothing && !failures.only_on_challenger().any(Test::is_check);
+        let is_trial = serves_nothing && !failures.is_replica;
         let is_voluntary = self.evidence.is_surely_eligible(from, now);
         let is_escape = failures.only_on_holder().next().is_some();
         let is_return = is_voluntary && !is_trial && !is_escape && !self.is_commanded(now);
@@ -229,7 +228,7 @@ impl Oracle<'_> {
             at,
             from,
             to,
-            is_return,
+            is_commanded: self.is_commanded(now),
         });
         Ok(())
     }
@@ -262,18 +261,17 @@ impl Oracle<'_> {
             .iter()
             .any(|moment| moment.facts.have_same_file(from, to));
         require!(has_same_file, "bound: node {to} preempts with another file");
-        // A restart may clear the count.
+        // A restart or a drain may clear the count.
         let remembered = evidence.last(BACK_OFF_MEMORY, now).iter().rev();
-        let running =
-            remembered.take_while(|moment| moment.facts.runs(to) && moment.facts.runs(from));
+        let running = remembered.take_while(|moment| {
+            moment.facts.runs(to)
+                && moment.facts.runs(from)
+                && !moment.facts.has(to, Condition::Drained)
+        });
         let since = running.last().map_or(at, |moment| moment.at);
         let counted = self.moves.iter().filter(|one| one.at > since);
-        let since_first_loss = counted.skip_while(|one| one.from != to);
-        let wait = self.wait(
-            since_first_loss
-                .filter(|one| one.is_return && one.to == to)
-                .count(),
-        );
+        let losses = counted.filter(|one| one.from == to && !one.is_commanded);
+        let wait = self.wait(losses.count());
         let waiting = (0..now)
             .rev()
             .take_while(|then| evidence.moments[*then].at + wait > at + seconds(1));
@@ -436,11 +434,11 @@ impl Oracle<'_> {
             .map(|moment| moment.facts.destinations[self.group.vips[0]])
     }
 
-    /// How long a node has to be better before it gets the VIP, after this many earlier returns.
-    fn wait(&self, returns: usize) -> Duration {
+    /// How long a node has to be better before it gets the VIP, after this many losses of it.
+    fn wait(&self, losses: usize) -> Duration {
         let mut wait = self.group.preempt_delay;
-        if self.group.is_damped && returns >= FREE_RETURNS {
-            wait = wait.max(doubled_back_off(returns - FREE_RETURNS));
+        if self.group.is_damped && losses > FREE_LOSSES {
+            wait = wait.max(doubled_back_off(losses - FREE_LOSSES - 1));
         }
         wait
     }
@@ -468,8 +466,7 @@ impl Oracle<'_> {
         let is_measured = failures
             .only_on_holder()
             .any(|test| !self.evidence.is_hidden(test, holder, now));
-        let follows_check = failures.only_on_holder().any(Test::is_check);
-        let priority_decides = failures.lead() >= 0 || follows_check || self.is_owner(node);
+        let priority_decides = failures.lead() >= 0 || self.is_owner(node);
         let outranks = self.destinations(now).any(|destination| {
             let may_ask = self.preempts(node) || destination == Some(node) || failures.lead() > 0;
             may_ask && self.outranks(node, holder, &failures, destination)

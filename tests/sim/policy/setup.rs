@@ -56,8 +56,10 @@ pub(super) enum Test {
     Check(usize),
     /// The service at this port has a usable backend.
     Service(usize),
-    /// This port is open, and has a listener.
+    /// The firewall admits this port.
     Port(usize),
+    /// The local program listens at this port.
+    Listener(usize),
     Gateway,
 }
 
@@ -327,7 +329,9 @@ impl Setup {
             let tracked = match *test {
                 Test::Check(check) => Tracked::Check(check_id(check)),
                 Test::Service(port) => Tracked::Service(service_id(port)),
-                Test::Port(_) | Test::Gateway => unreachable!("a VIP can't track {test:?}"),
+                Test::Port(_) | Test::Listener(_) | Test::Gateway => {
+                    unreachable!("a VIP can't track {test:?}")
+                }
             };
             (tracked, weight_of(*weight, false))
         });
