@@ -387,7 +387,7 @@ settings! {
     VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";
     VIP_PREEMPT_DELAY: PerNode<Duration> = "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,
-        "How long a node waits after it has become able to serve before it takes the virtual IP from a running holder: for all nodes, or per node: { ha1 = \"30s\" }.";
+        "How long a node has to be better than a working holder before it takes the virtual IP: for all nodes, or per node: { ha1 = \"30s\" }.";
     VIP_PREEMPT_DAMPING: bool = "vip.preempt_damping", Kind::Flag, Default("true"), Reload,
         "Delay repeated failbacks to the same node: the fourth one by 30 s, then twice as long each time, up to 10 minutes.";
     VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS, &[]), Default("\"address\""), Reload,

@@ -45,7 +45,7 @@ use chinthe_config::{self as config, ErrorReport, Failure, duration_text};
 use chinthe_core::guard::{ProbeTarget, Report, VipOrder, VipReport};
 use chinthe_core::round::{Round, RoundStep};
 use chinthe_core::supervisor::SupervisorAction;
-use chinthe_core::{self as core, Claimant, Core, Input, Output, ProbeMethod, Time, VipState};
+use chinthe_core::{Claimant, Core, Input, Output, ProbeMethod, Time, VipState};
 use chinthe_health::HealthReport;
 use chinthe_privileged::clock;
 use chinthe_privileged::forwarding::ForwarderReport;

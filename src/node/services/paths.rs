@@ -154,7 +154,7 @@ impl Paths {
         for service in services {
             let sent = counters
                 .get(&service.id)
-                .map_or(0, |counters| counters.bytes_to_clients);
+                .map_or(0, |counters| counters.bytes.sent);
             let before = self.sent_bytes.insert(service.id, sent);
             if before.is_some_and(|before| before < sent) {
                 let is_served = |ip: &&IpAddr| addresses_at(**ip, &service.listen).next().is_some();
