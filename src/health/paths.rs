@@ -53,6 +53,8 @@ pub struct PathCheck {
     pub source: PathSource,
     /// The backends behind `address`, if the kernel forwards its connections.
     pub backends: Vec<SocketAddr>,
+    /// No program has to listen at `address`: a refused connection shows that the firewall admits it.
+    pub accepts_refusal: bool,
     /// The time until the first check.
     pub delay: Duration,
     /// The time between two checks; more than zero.
@@ -183,6 +185,10 @@ impl PathCheck {
                     } else {
                         PathOutcome::Works
                     };
+                }
+                // Further attempts would only use up the rate limit of a firewall.
+                Ok(Err(CheckFailure::Refused)) if self.accepts_refusal => {
+                    return PathOutcome::Works;
                 }
                 Ok(Err(failure)) => failure,
                 Err(_) => CheckFailure::Timeout,

@@ -319,7 +319,7 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
         backends,
         delay,
         interval,
-        ..
+        listener,
     } = check;
     let transport = match path.service {
         Some(id) => {
@@ -338,6 +338,10 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
         Source::ToRouter(own) => PathSource::Own((own, 0).into(), path_check::HOP_LIMIT),
     };
     Some(PathCheck {
+        accepts_refusal: matches!(
+            (path.way, listener),
+            (Way::Node { .. }, Some(ListenerState::OnlyAtVip))
+        ),
         address: path.address,
         transport,
         source,
