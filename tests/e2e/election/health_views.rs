@@ -10,9 +10,8 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, backend, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_holder_that_reaches_fewer_backends_than_others_hands_over),
+    test_fn!(a_holder_keeps_the_vip_until_it_has_lost_its_last_backend),
     test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
-    test_fn!(of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip).long(),
     test_fn!(health_views_of_dead_members_are_ignored).long(),
 ];
 
@@ -80,7 +79,7 @@ fn priority(node: &Node) -> Result<i64, LabError> {
         .unwrap_or(-1))
 }
 
-fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox) -> Outcome {
+fn a_holder_keeps_the_vip_until_it_has_lost_its_last_backend(sandbox: Sandbox) -> Outcome {
     let scene = start(sandbox, 3, "ha3")?;
     let ha3 = scene.node("ha3")?;
     assert_eq!(priority(ha3)?, 112);
@@ -124,24 +123,22 @@ fn a_holder_that_reaches_fewer_backends_than_others_hands_over(sandbox: Sandbox)
     }
     eprintln!("all nodes showed ha3's view after {:?}", found.elapsed());
 
-    scene.lab.wait_for("the VIP to move", WAIT_TIMEOUT, || {
-        scene
-            .arp_monitor
-            .holder()
-            .is_some_and(|holder| holder != "ha3")
-    })?;
-    eprintln!("the VIP had moved after {:?}", found.elapsed());
-    scene.lab.wait_for("ha3 to be a backup", WAIT_TIMEOUT, || {
-        ha3.status()
-            .is_ok_and(|status| status["vips"][0]["state"] == "backup")
-    })?;
-    // It doesn't take the VIP back while it reaches fewer backends, despite its higher priority.
     let settled = Instant::now();
     scene.lab.wait_for("ten intervals", WAIT_TIMEOUT, || {
-        assert_ne!(holder(ha3).as_deref(), Some("ha3"));
+        assert_eq!(holder(ha3).as_deref(), Some("ha3"));
         settled.elapsed() > 10 * INTERVAL
     })?;
-    assert!(priority(ha3)? < 102, "below the peers that reach more");
+    assert_eq!(priority(ha3)?, 112);
+
+    // The fault outweighs the priority, which is still the highest.
+    scene.lab.cut("ha3", "web1")?;
+    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    scene
+        .lab
+        .wait_for("the cause in the log", WAIT_TIMEOUT, || {
+            ha3.log_text().contains("cause=\"no_backend\"")
+        })?;
+    assert_eq!(priority(ha3)?, 110);
     let taken = sum(ha3, "chinthe_vip_transitions_total", &["to=\"active\""])?;
     assert!(
         (taken - 1.0).abs() < 0.1,
@@ -204,33 +201,6 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
         (transitions()? - moved).abs() < 0.1,
         "the VIP has stayed where it was"
     );
-    scene.assert_one_answerer();
-    Ok(())
-}
-
-fn of_two_nodes_the_one_that_reaches_more_backends_holds_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 2, "ha1")?;
-    scene.lab.cut("ha1", "web2")?;
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
-    for node in scene.lab.nodes() {
-        assert_eq!(
-            backend(node, "web2")?["agreed"],
-            "up",
-            "{}: a tie is up",
-            node.name()
-        );
-    }
-    // Both nodes reach one backend, so the priority decides again.
-    scene.lab.cut("ha2", "web1")?;
-    scene.await_holder("ha1", WAIT_TIMEOUT)?;
-    scene.lab.heal("ha1", "web2")?;
-    scene.lab.heal("ha2", "web1")?;
-    for node in scene.lab.nodes() {
-        for web in ["web1", "web2"] {
-            await_views(&scene.lab, node, web, |view| view == "up", 2)?;
-        }
-    }
-    scene.await_home()?;
     scene.assert_one_answerer();
     Ok(())
 }

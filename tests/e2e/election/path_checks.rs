@@ -2,7 +2,8 @@
 
 use std::error::Error;
 use std::fs;
-use std::net::TcpStream;
+use std::io::Write;
+use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, holds_within};
@@ -19,8 +20,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
     test_fn!(a_stranger_who_imitates_the_check_of_a_backup_gets_no_connection).long(),
     test_fn!(a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing).long(),
-    test_fn!(a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_off)
-        .long(),
+    test_fn!(a_port_that_fails_only_at_the_vip_moves_nothing_while_another_one_answers).long(),
+    test_fn!(another_node_is_tried_only_when_the_last_old_client_is_no_longer_served).long(),
     test_fn!(a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named).long(),
     test_fn!(a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays).long(),
     test_fn!(a_service_whose_backends_fail_a_check_is_named_before_they_are_down).long(),
@@ -148,7 +149,7 @@ fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: S
     Ok(())
 }
 
-fn a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_off(
+fn a_port_that_fails_only_at_the_vip_moves_nothing_while_another_one_answers(
     sandbox: Sandbox,
 ) -> Outcome {
     let lab = start(sandbox)?;
@@ -175,13 +176,13 @@ fn a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_
             &lab,
             node,
             "path_fails",
-            &["`ha1` can't reach `direct` through `vi_1`", "on `ha2`"],
+            &["`ha2` can't reach `direct` through `vi_1`", "on `ha1`"],
         )?;
     }
     // A holder waits half a second before a hand-over.
-    assert!(!holds_within(Duration::from_secs(2), || moves() > 1.5));
+    assert!(!holds_within(Duration::from_secs(2), || moves() > 0.5));
     assert_eq!(
-        lab.node("ha1")?
+        lab.node("ha2")?
             .metric("chinthe_vip_path_up{vip=\"vi_1\",service=\"direct\"}")?,
         Some(0.0)
     );
@@ -196,17 +197,54 @@ fn a_fault_on_each_holder_moves_the_vip_once_and_is_reported_until_the_check_is_
         .command()
         .args(["reload", "--cluster"])
         .succeed()?;
-    // No check has shown that ha1 can serve, so it is no good spare until an operator tries it.
+    await_none(&lab, &["ha1", "ha2"])
+}
+
+fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
+    sandbox: Sandbox,
+) -> Outcome {
+    let lab = scene::default_cluster(sandbox).start()?;
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
+    lab.wait_for("a path check", WAIT_TIMEOUT, || {
+        sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 0.5)
+    })?;
+    let program = ha1
+        .machine()
+        .namespace()
+        .within(|| TcpListener::bind((VIP, 2222)))?;
+    let mut client = lab
+        .machine("client")?
+        .namespace()
+        .within(|| TcpStream::connect((VIP, 2222)))?;
+    let _session = program.accept()?;
+    drop_packets(
+        ha1.machine(),
+        "input",
+        &format!("ip daddr {VIP} tcp dport 80"),
+    )?;
+    lab.wait_for("a failed path check", WAIT_TIMEOUT, || {
+        client.write_all(b".").is_ok()
+            && ha2
+                .log_text()
+                .contains("can't reach `myweb` through `vi_1`")
+    })?;
+    let has_moved = holds_within(Duration::from_secs(3), || {
+        client.write_all(b".").is_err() || scene::has_vip(ha2.machine())
+    });
+    assert!(!has_moved);
+
+    lab.wait_for("the trial of ha2", WAIT_TIMEOUT * 2, || {
+        scene::has_vip(ha2.machine())
+    })?;
     await_problem(
         &lab,
         "ha1",
         "path_avoided",
         &["`vi_1` does not return to `ha1`"],
     )?;
-    lab.node("ha1")?
-        .command()
-        .args(["move", "vi_1", "ha1"])
-        .succeed()?;
+    accept_packets(ha1.machine())?;
+    ha1.command().args(["move", "vi_1", "ha1"]).succeed()?;
     await_none(&lab, &["ha1", "ha2"])
 }
 

@@ -104,16 +104,22 @@ fn a_move_counts_only_while_the_program_runs_on_its_destination(sandbox: Sandbox
     await_none(&scene.lab, &["ha1", "ha2"])?;
     tell(&scene.lab, &["move", "vi_1", "ha2"])?;
     drop(on_ha2);
-    expect(&scene, "ha1", [161, 100])?;
+    expect(&scene, "ha1", [161, 101])?;
 
     let mut again = scene.node("ha1")?.command();
     let error = again.args(["move", "vi_1", "ha2"]).exit_with(&[1])?;
-    assert!(error.contains("`it` fails on `ha2`"), "{error}");
-    let mut explain = scene.node("ha1")?.command();
-    let explanation = explain.args(["explain", "vi_1"]).succeed()?;
-    assert!(explanation.contains("is suspended"), "{explanation}");
+    assert!(error.contains("can't move to `ha2`"), "{error}");
+    scene
+        .lab
+        .wait_for("`explain` to name the fault", WAIT_TIMEOUT, || {
+            let text = scene.lab.nodes()[0]
+                .command()
+                .args(["explain", "vi_1"])
+                .succeed();
+            text.is_ok_and(|text| text.contains("no program listens at 192.168.56.69:8080"))
+        })?;
     let _on_ha2 = start_program("ha2")?;
-    Ok(expect(&scene, "ha2", [161, 160])?)
+    Ok(expect(&scene, "ha2", [161, 161])?)
 }
 
 fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
