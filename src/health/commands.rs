@@ -461,6 +461,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_requested_run_begins_at_once_and_is_reported_as_an_extra_one() {
+        let check = Check {
+            id: check_id("disk"),
+            name: "disk".into(),
+            kind: CheckKind::Command(command(&["true"])),
+            interval: Duration::from_secs(3600),
+            timeout: LONG,
+            rise: 1,
+            fall: 1,
+            passes_on_one: false,
+        };
+        let (sender, mut reports) = mpsc::channel(100);
+        let report: Reporter = Arc::new(move |report| drop(sender.try_send(report)));
+        let health = HealthChecks::start(report).unwrap();
+        health.replace(&[], &[check]);
+        for expected in [false, true, true] {
+            let report = tokio::time::timeout(LONG, reports.recv()).await.unwrap();
+            assert!(
+                matches!(report, Some(HealthReport::Command { is_extra, .. }) if is_extra == expected)
+            );
+            health.run_now(check_id("disk"));
+        }
+    }
+
+    #[tokio::test]
     async fn commands_run_repeatedly_and_are_killed_when_the_health_checks_are_dropped() {
         let pid = PidFile::new("dropped");
         let check = |name: &str, words: Vec<String>| Check {

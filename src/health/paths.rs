@@ -350,6 +350,7 @@ mod tests {
                 transport: Transport::Tcp,
                 source,
                 backends,
+                accepts_refusal: false,
                 delay,
                 interval,
             };
@@ -368,6 +369,7 @@ mod tests {
             transport: Transport::Tcp,
             source: PathSource::Any,
             backends: vec![],
+            accepts_refusal: false,
             delay,
             interval,
         };

@@ -254,10 +254,7 @@ impl Paths {
                 Test::DefaultRoute(ip) if vip.addresses().contains(&ip) => {
                     Some(PathFault::DefaultRoute { vip: name() })
                 }
-                Test::Listener(address)
-                    if vip.addresses().contains(&address.ip())
-                        && !core.paths().is_failing(own_port(None, address)) =>
-                {
+                Test::Listener(address) if vip.addresses().contains(&address.ip()) => {
                     Some(PathFault::NoListener {
                         vip: name(),
                         address,
@@ -340,7 +337,10 @@ pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
     Some(PathCheck {
         accepts_refusal: matches!(
             (path.way, listener),
-            (Way::Node { .. }, Some(ListenerState::OnlyAtVip))
+            (
+                Way::Node { .. },
+                Some(ListenerState::OnlyAtVip | ListenerState::Missing)
+            )
         ),
         address: path.address,
         transport,

@@ -185,3 +185,67 @@ fn local_addresses(vip: &Vip) -> impl Iterator<Item = SocketAddr> {
             .map(move |port| SocketAddr::new(ip, *port))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ListenerState::{Full, Missing, OnlyAtVip};
+    use chinthe_wire::vip_id;
+
+    const FILE: &str = "
+        cluster = { name = 'myweb', seeds = [] }
+        vip = [
+            { name = 'one', addresses = ['192.0.2.1', '192.0.2.3'], interface = 'eth1', local_ports = [80] },
+            { name = 'two', address = '192.0.2.2', interface = 'eth1', local_ports = [80] },
+        ]
+        [[service]]
+        name = 'db'
+        listen = ['192.0.2.2:5432']
+        backend = [{ name = 'db1', address = '192.0.2.11:5432' }]
+    ";
+
+    /// The states of these addresses, and the full VIPs. Each listener comes with whether it is full.
+    fn measure<const N: usize>(
+        listeners: &[(&str, bool)],
+        is_at_limit: bool,
+        addresses: [&str; N],
+    ) -> ([Option<ListenerState>; N], BTreeSet<VipId>) {
+        let (config, _) = chinthe_config::parse(FILE, "example").unwrap();
+        let listeners = listeners
+            .iter()
+            .map(|&(address, is_full)| TcpListenerState {
+                address: address.parse().unwrap(),
+                is_full,
+            });
+        let sample = Sample {
+            listeners: listeners.collect(),
+            loads: [(config.services[0].id, (1, is_at_limit))].into(),
+            crowded: BTreeSet::new(),
+            blocked: BTreeSet::new(),
+        };
+        let mut ports = Ports::default();
+        let states = ports.update(sample, &config, Time::ZERO);
+        let found = addresses.map(|address| states.state_at(address.parse().unwrap()));
+        (found, ports.full_vips(&states, &config))
+    }
+
+    #[test]
+    fn a_full_or_missing_listener_concerns_only_its_own_address() {
+        let listeners = [("192.0.2.1:80", false), ("192.0.2.2:80", true)];
+        let (states, full) = measure(
+            &listeners,
+            false,
+            ["192.0.2.1:80", "192.0.2.2:80", "192.0.2.3:80"],
+        );
+        assert_eq!(states, [OnlyAtVip, Full, Missing].map(Some));
+        assert_eq!(full, [vip_id("two")].into());
+    }
+
+    #[test]
+    fn a_reached_limit_excuses_no_path_check_and_concerns_no_other_vip() {
+        let listeners = [("0.0.0.0:80", false), ("192.0.2.2:5432", false)];
+        let (states, full) = measure(&listeners, true, ["192.0.2.2:5432"]);
+        assert_eq!(states, [None]);
+        assert_eq!(full, [vip_id("two")].into());
+    }
+}

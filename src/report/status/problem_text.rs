@@ -790,9 +790,7 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 ),
             };
             let is_local_port = *service == local_port_name(address.port());
-            let hint = if is_local_port
-                && matches!(error, PathError::Refused | PathError::NoListener)
-            {
+            let hint = if is_local_port && *error == PathError::Refused {
                 "start the program on that node; `ss -ltn` shows whether it listens at this port and IP version. `path_check = false` of the VIP turns the check off"
             } else if is_local_port {
                 "`sudo chinthe doctor` on that node prints the commands that open the port; if its firewall may admit only clients, set `path_check = false` for the VIP"
@@ -805,9 +803,6 @@ fn describe_path<'a>(fault: &'a PathFault, node: &'a str) -> (&'a str, String, &
                 PathError::Silent => "there is no answer",
                 PathError::Lossy => {
                     "a part of the attempts fails, perhaps those to one of its backends"
-                }
-                PathError::NoListener => {
-                    "its program doesn't listen, or not at each address of the VIP"
                 }
                 PathError::NoBackend => "its backends accept no connections",
             };

@@ -147,8 +147,6 @@ pub enum PathError {
     Lossy,
     /// The backends behind the address accept no connections either.
     NoBackend,
-    /// A backup's local program would not accept the VIP's clients.
-    NoListener,
 }
 
 impl From<FailureKind> for PathError {
