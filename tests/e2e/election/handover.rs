@@ -79,10 +79,14 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
         );
     }
 
+    assert_eq!(
+        say(ha3, &["move", "vi_1", "ha2", "--for", "1h"])?.0,
+        Some(0)
+    );
+    // A refused move leaves the earlier one in force.
     let (status, printed) = say(ha3, &["move", "vi_1", "ha1", "--for", "1h"])?;
     assert!(
-        status == Some(1)
-            && printed.contains("error: `vi_1` has not moved to `ha1`: an operator drains it"),
+        status == Some(1) && printed.contains("`vi_1` can't move to `ha1`: an operator drains it"),
         "{printed}"
     );
     let until = ha3.status()?["overrides"][2]["until"]
@@ -98,7 +102,7 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
     let rows: Vec<String> = rows
         .map(|row| row.split_whitespace().collect::<Vec<_>>().join(" "))
         .collect();
-    let moved = format!("vi_1 moved to ha1 {until:.0} ha3");
+    let moved = format!("vi_1 moved to ha2 {until:.0} ha3");
     assert_eq!(
         rows,
         [

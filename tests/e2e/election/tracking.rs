@@ -134,8 +134,10 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     for (weight, without_link) in [(-10, 91), (0, 0)] {
-        fs::write(ha1.config(), text(weight))?;
-        ha1.reload()?;
+        for node in [ha1, ha2] {
+            fs::write(node.config(), text(weight))?;
+            node.reload()?;
+        }
         expect(&scene, "ha1", [101, 100])?;
         // Problems arrive later than priorities. The earlier one must not count as the next one.
         let is_over =
@@ -195,5 +197,11 @@ fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
         254,
         "an empty file keeps its number"
     );
+    // A number that lowers the priority counts as a failed check.
+    await_problem(&scene.lab, "ha1", "no_spare", &["fails a tracked check"])?;
+    fs::write(
+        scene.lab.machine("ha2")?.run_directory().join("number"),
+        "0",
+    )?;
     await_none(&scene.lab, &["ha1", "ha2"])
 }

@@ -163,6 +163,7 @@ fn a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next(sandbox: S
         fs::read_to_string(ha2.config())?.replace("'1h'", "'200ms'"),
     )?;
     ha2.command().arg("reload").succeed()?;
+    fs::copy(ha2.config(), scene.node("ha1")?.config())?;
     scene.node("ha1")?.power_on()?;
     await_problem(&scene.lab, "ha2", "notify_failed", &["killed after 200ms"])
 }

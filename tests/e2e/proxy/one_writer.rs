@@ -97,6 +97,12 @@ fn a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_pri
     ha1.start()?;
     let session = await_session(&lab, "web2")?;
     ha2.start()?;
+    lab.wait_for("a move to ha2", WAIT_TIMEOUT, || {
+        ha1.command()
+            .args(["move", "vi_1", "ha2"])
+            .succeed()
+            .is_ok()
+    })?;
     await_session(&lab, "web1")?;
     assert_ends(session);
     Ok(())
