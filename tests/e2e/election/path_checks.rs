@@ -12,6 +12,7 @@ use rustix::process::{Signal, kill_process};
 use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::host;
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum};
@@ -209,6 +210,7 @@ fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
     lab.wait_for("a path check", WAIT_TIMEOUT, || {
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 0.5)
     })?;
+    host::open(ha1, &["tcp dport 2222".into()])?;
     let program = ha1
         .machine()
         .namespace()
