@@ -41,7 +41,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const TENTH: Duration = Duration::from_millis(100);
 
 /// The number of single bits in [`Entry::flags`].
-const FLAGS: usize = 16;
+const FLAGS: usize = 15;
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
@@ -161,6 +161,7 @@ struct Entry {
     held_for_tenths: u32,
     reported_holder: Option<([u8; 8], u32)>,
     faults: u8,
+    hidden_faults: u8,
     failed_checks: u8,
     base_priority: u8,
     points: i32,
@@ -191,7 +192,6 @@ impl Entry {
             vip.fitness.preempts,
             vip.fitness.is_destination,
             vip.fitness.is_partial,
-            vip.fitness.has_hidden_fault,
             vip.fitness.has_extra_fault,
             vip.fitness.has_extra_failed_check,
         ];
@@ -212,6 +212,7 @@ impl Entry {
                 .reported_holder
                 .map(|holder| (holder.member.0.to_be_bytes(), holder.term)),
             faults: vip.fitness.faults,
+            hidden_faults: vip.fitness.hidden_faults,
             failed_checks: vip.failed_checks,
             base_priority: vip.fitness.base_priority,
             points: vip.fitness.points,
@@ -247,7 +248,6 @@ impl Entry {
             preempts,
             is_destination,
             is_partial,
-            has_hidden_fault,
             has_extra_fault,
             has_extra_failed_check,
         ] = std::array::from_fn(|bit| self.flags >> bit & 1 == 1);
@@ -276,7 +276,7 @@ impl Entry {
             }),
             fitness: Fitness {
                 faults: self.faults,
-                has_hidden_fault,
+                hidden_faults: self.hidden_faults,
                 has_extra_fault,
                 has_extra_failed_check,
                 base_priority: self.base_priority,
@@ -366,7 +366,7 @@ mod tests {
                 effective_priority: 103,
                 fitness: Fitness {
                     faults: 2,
-                    has_hidden_fault: true,
+                    hidden_faults: 1,
                     has_extra_fault: false,
                     has_extra_failed_check: true,
                     base_priority: 113,

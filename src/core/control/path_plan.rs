@@ -92,7 +92,7 @@ impl PathPlan {
         let planner = Planner {
             vips,
             host: &paths.host,
-            has_closed_port: closed_ports > 0,
+            has_closed_port: closed_ports > 0 || !self.failures.is_empty(),
             context,
         };
         let in_rings = planner.in_rings();
@@ -191,7 +191,7 @@ fn settings_of<'a>(
 struct Planner<'a> {
     vips: &'a [VipInstance],
     host: &'a Host,
-    /// Some node has a closed port at its own address.
+    /// Some node has a closed port, at its own address or at a VIP.
     has_closed_port: bool,
     context: &'a Context<'a>,
 }

@@ -310,8 +310,8 @@ pub struct VipAdvertisement {
 pub struct Fitness {
     /// The number of the VIP's tests that fail on the node, without tracked checks.
     pub faults: u8,
-    /// The node is a backup with a mark that none of these tests explains. That is one more fault.
-    pub has_hidden_fault: bool,
+    /// On a backup: how many marked ports none of these tests explains. Each is one more fault.
+    pub hidden_faults: u8,
     /// One of `faults` is not a fault of the holder.
     pub has_extra_fault: bool,
     /// A tracked check or service fails on the node, and passes on the holder.
@@ -335,7 +335,7 @@ pub struct Fitness {
 impl Fitness {
     /// The number of faults that counts for the order.
     pub fn all_faults(&self) -> u8 {
-        self.faults.saturating_add(self.has_hidden_fault.into())
+        self.faults.saturating_add(self.hidden_faults)
     }
 }
 

@@ -131,8 +131,7 @@ impl Paths {
                         is_only_at_vip: true,
                         ..
                     }
-                )
-                && entry.check.listener != Some(ListenerState::Missing);
+                );
             has_listener.then_some((path, are_clients_seen))
         })
     }

@@ -118,8 +118,8 @@ pub(super) struct Group {
     pub(super) has_ineligible_vip: bool,
     /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
-    /// This node has a mark for the group that none of its failed tests explains.
-    pub(super) has_hidden_fault: bool,
+    /// See [`Fitness::hidden_faults`].
+    pub(super) hidden_faults: u8,
     /// The node that holds the group's first VIP, its leader.
     pub(super) holder: Option<MemberId>,
 }
@@ -324,14 +324,15 @@ impl Candidate {
             let is_certain = own.confirmed_at.is_some() || !matches!(test, Test::Gateway(_));
             own.fails() && is_certain
         });
-        let has_hidden_fault =
-            self.group.has_hidden_fault || self.path.has_hidden_fault(&self.tests, context);
+        let hidden_faults = self
+            .path
+            .count_hidden_faults(&self.tests, context)
+            .max(self.group.hidden_faults);
         let points = self.contributions(context).map(|(_, part)| part.points());
-        let holder = other_holder.map(|(id, ..)| id);
         let policy = self.settings.preempt_policy;
         self.fitness = Fitness {
             faults: faults.take(u8::MAX.into()).count() as u8,
-            has_hidden_fault: has_hidden_fault && !is_holder,
+            hidden_faults: if is_holder { 0 } else { hidden_faults },
             has_extra_fault: comparison.own.faults > 0,
             has_extra_failed_check: comparison.own.has_failed_check,
             base_priority: self.settings.base_priority,
@@ -340,7 +341,7 @@ impl Candidate {
             is_partial: self.link == Some(LinkState::Partial) || self.group.is_partial,
             preempts: self.preempts(is_holder, context),
             preempt_delay: policy.preempt_delay,
-            not_ready: holder.and_then(|holder| self.not_ready_reason(holder, context)),
+            not_ready: other_holder.and_then(|holder| self.not_ready_reason(holder, context)),
         };
     }
 
@@ -425,7 +426,7 @@ impl Candidate {
             effective_priority: self.priority_with(comparison.unproven_points, context),
             ..self.rank(context)
         };
-        let hidden_faults = vip.fitness.has_hidden_fault.into();
+        let hidden_faults = vip.fitness.hidden_faults;
         let theirs = Rank {
             faults: Reverse(comparison.theirs.faults.saturating_add(hidden_faults)),
             ..Rank::of(other)
@@ -508,12 +509,20 @@ impl Candidate {
     }
 
     /// Why this backup's rank may still turn out to be worse than it looks.
-    fn not_ready_reason(&self, holder: MemberId, context: &Context<'_>) -> Option<Reason> {
+    fn not_ready_reason(
+        &self,
+        (holder, member, _): Advertising<'_>,
+        context: &Context<'_>,
+    ) -> Option<Reason> {
         let node = context.node;
         let mut track = self.settings.track.iter();
+        // A closed port is a fault only if it is open elsewhere, so it needs the holder's result, too.
+        let abilities = &node.paths.abilities;
+        let awaits_check = abilities.awaits_check
+            || abilities.count_closed_ports() > 0 && member.advertisement().abilities.awaits_check;
         if self.is_unsteady(context) {
             Some(Reason::Recovering)
-        } else if node.paths.abilities.awaits_check && !self.tests.ports.is_empty() {
+        } else if awaits_check && !self.tests.ports.is_empty() {
             Some(Reason::PortUnchecked)
         } else if track.any(|(tracked, _)| node.services.awaits_first_result(*tracked)) {
             Some(Reason::TrackUnchecked)

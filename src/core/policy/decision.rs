@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::candidate::{Candidate, Lead};
-use super::comparison::Failures;
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
@@ -130,11 +129,9 @@ impl<'a> Choice<'a> {
         self.not_ready_reason(other).or(not_ready)
     }
 
-    /// Whether a candidate looks better than this holder, and that is about to be proven or refuted.
-    fn awaits_proof(&self, other @ (_, member, _): &Advertising<'_>) -> bool {
-        let own = self.own.rank(self.context);
-        Rank::of(other).compare_merit(own).is_gt()
-            && self.own.compare(member, self.context).awaits_proof
+    /// Whether a failure of this holder is about to be proven or refuted by a candidate.
+    fn awaits_proof(&self, (_, member, _): &Advertising<'_>) -> bool {
+        self.own.compare(member, self.context).awaits_proof
     }
 
     /// Gives a VIP that serves nothing to a node that may be better. An address owner doesn't,
@@ -155,16 +152,25 @@ impl<'a> Choice<'a> {
             let tried = vip.is_marked.then(|| next_trial(other));
             (std::cmp::Reverse(tried), Rank::of(other))
         })?;
-        Some(self.offer(&next, Cause::PathFailed, self.refusal_of_escape(&next)))
+        // The candidate may only be the first to notice a repair of all nodes.
+        let unproven = self.awaits_proof(&next).then_some(Reason::AwaitsProof);
+        Some(self.offer(
+            &next,
+            Cause::PathFailed,
+            self.refusal_of_escape(&next).or(unproven),
+        ))
     }
 
     fn is_worth_trial(&self, other @ (_, member, vip): &Advertising<'_>) -> bool {
         let own = self.own;
         let fails = |test: Test| Streak::of(member, test.id()).is_some_and(Streak::fails);
+        // With its marks this node has one fault for each port. The candidate must have fewer.
+        let theirs = own.compare(member, self.context).theirs;
         let mut ports = own.tests.ports.iter();
         (!vip.is_marked || own.path.has_answered)
             && self.not_ready_reason(other).is_none()
-            && own.compare(member, self.context).theirs == Failures::default()
+            && !theirs.has_failed_check
+            && usize::from(theirs.faults) < ports.len()
             && !ports.all(|port| port.tests().any(fails))
     }
 
@@ -201,6 +207,8 @@ impl<'a> Choice<'a> {
         }
         let waiting =
             self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
+        let own_rank = own.rank(self.context);
+        let waiting = waiting.filter(|other| Rank::of(other).compare_merit(own_rank).is_gt());
         Decision::Keep(waiting.map(|other @ (candidate, ..)| {
             HandOverRefusal {
                 candidate,

@@ -28,7 +28,7 @@ pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Co
         group.is_partial |= vip.link == Some(LinkState::Partial);
         if !vip.follows_leader() {
             group.holder = *holder;
-            group.has_hidden_fault = vip.path.has_hidden_fault(&vip.tests, context);
+            group.hidden_faults = vip.path.count_hidden_faults(&vip.tests, context);
         }
     }
     for (vip, _) in vips {

@@ -125,7 +125,7 @@ impl Neighbours {
     /// Records the guard's report of a machine on the VIP's network that answers, or with `None`
     /// that no machine does.
     pub(crate) fn record_neighbour(&mut self, address: Option<IpAddr>, now: Time) {
-        if address.is_some() || self.neighbour.is_some() {
+        if address != self.neighbour {
             self.neighbours_lost_at = address.is_none().then_some(now);
         }
         self.neighbour = address;

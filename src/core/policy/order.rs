@@ -101,7 +101,7 @@ impl<'a> NodeOrder<'a> {
         let serving = || self.eligible(vip).filter(|node| node.vip.serves);
         let is_worse = fitness.has_extra_fault
             || fitness.has_extra_failed_check
-            || fitness.has_hidden_fault && !holder.vip.is_marked;
+            || fitness.hidden_faults > 0 && !holder.vip.is_marked;
         if next.node.config != holder.node.config {
             Err(Shortage::OtherFile)
         } else if serving().any(|node| !without.contains(&node.id)) {

@@ -12,7 +12,7 @@ use crate::election;
 use crate::members::Advertising;
 use crate::model::{
     Abilities, Holder, ListenerState, Listeners, PortId, ServiceId, Test, Time, Verdict, VipId,
-    VipSettings,
+    VipSettings, wildcard,
 };
 use crate::node::{Context, Sample};
 use crate::paths::HoldResult;
@@ -106,7 +106,7 @@ impl PathPolicy {
         let mut failing = BTreeMap::new();
         let mut is_blind = false;
         for port in &tests.ports {
-            match holders_listeners.map(|listeners| listeners.state_at(port.address)) {
+            match holders_listeners.map(|listeners| listeners.state_at(wildcard(port.address))) {
                 Some(Some(ListenerState::OnlyAtVip)) => _ = self.bound_to_vip.insert(port.address),
                 Some(None) => _ = self.bound_to_vip.remove(&port.address),
                 _ => {}
@@ -237,12 +237,13 @@ impl PathPolicy {
         !self.marks.is_empty()
     }
 
-    /// Whether this node has a mark that none of its failed tests explains.
-    pub(super) fn has_hidden_fault(&self, tests: &VipTests, context: &Context<'_>) -> bool {
+    /// How many ports have a mark that none of this node's failed tests explains.
+    pub(super) fn count_hidden_faults(&self, tests: &VipTests, context: &Context<'_>) -> u8 {
         let ports = tests.ports.iter();
         let marked = ports.filter(|port| self.marks.contains_key(&port.id));
         let fails = |test: Test| context.node.results.get(test.id(), context.now).fails();
-        self.is_marked() && !marked.flat_map(Port::tests).any(fails)
+        let hidden = marked.filter(|port| !port.tests().any(fails));
+        u8::try_from(hidden.count()).unwrap_or(u8::MAX)
     }
 
     /// Marks a missing listener, which this node may be unable to measure as a backup.

@@ -464,7 +464,7 @@ mod tests {
                             Some(ADDRESS),
                             (events % 6 != 0).then_some(&CheckFailure::Refused),
                             ME,
-                            Time::ZERO..Time::ZERO,
+                            Time::ZERO,
                         );
                     }
                     2 => _ = backend.eject(ADDRESS),

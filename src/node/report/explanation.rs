@@ -179,7 +179,7 @@ impl Explainer<'_> {
     ) -> Explanation {
         let fitness = view.advertised.fitness;
         let mut faults = describe_faults(&self.core.faults(vip.id, view.id, self.now), self.config);
-        if fitness.has_hidden_fault {
+        if fitness.hidden_faults > 0 {
             faults.push("other nodes could not reach the services through it (`chinthe move` tries it again)".into());
         }
         let (mut reason, of_policy) = match self.why_not_eligible(vip, view) {
