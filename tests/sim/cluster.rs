@@ -152,13 +152,13 @@ impl Cluster {
         self.inject(&Fault::Continue(node - 1))
     }
 
-    /// Reloads a node with other settings.
+    /// Reloads a node with other settings of its own, from a file that all nodes have.
     pub(crate) fn reload(&mut self, node: usize, file: &Node) -> &mut Self {
         let machine = node - 1;
         self.inject(&Fault::Configure {
             machine,
             node: file.settings.clone(),
-            config: 1,
+            config: 0,
         });
         self.inject(&Fault::Reload(machine))
     }

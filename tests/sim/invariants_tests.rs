@@ -21,7 +21,7 @@ const DRAIN: OverrideValue = OverrideValue::State(AdminState::Drain);
 
 /// Three nodes. The first one has the highest priority and holds the VIP.
 fn cluster(common: &Common) -> World {
-    let service = (common.backends > 0).then_some(0);
+    let service = (common.backends > 0).then_some(2);
     let nodes = [102, 101, 100].map(|priority| Node {
         service,
         ..Node::plain(priority)
@@ -178,7 +178,7 @@ fn a_takeover_that_is_announced_and_does_not_happen_is_reported() {
     let pin = OverrideValue::Holder(Some(member(1)));
     apply_override(
         &mut world,
-        &[1],
+        &[0],
         &OverrideTarget::Vip { vip: vip_name(0) },
         pin,
     );

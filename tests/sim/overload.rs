@@ -200,7 +200,7 @@ fn a_node_whose_guard_is_starting_gets_a_vip_only_afterwards() {
             &Fault::Configure {
                 machine: 0,
                 node,
-                config: 1,
+                config: 0,
             },
             milliseconds(8),
         );

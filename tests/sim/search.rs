@@ -57,7 +57,7 @@ fn begin(situation: Situation, nodes: usize, majority: bool) -> World {
                 Fault::Configure {
                     machine: 0,
                     node: Node::plain(1),
-                    config: 1,
+                    config: 0,
                 },
                 Fault::Reload(0),
             ]

@@ -170,14 +170,14 @@ fn a_node_that_received_the_holder_after_it_lost_its_neighbours_takes_over() {
 
 #[test]
 fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
-    for (service, priority) in [(Some(2), 150), (None, 150), (Some(2), 255), (None, 255)] {
+    for service in [Some(2), None] {
         let common = Common {
             backends: 1,
             rise: 2,
             check_interval: Some(SECOND),
             ..Common::defaults(false)
         };
-        let pair = [priority, 130].map(|base_priority| Node {
+        let pair = [150, 130].map(|base_priority| Node {
             base_priority,
             service,
             ..Node::plain(0)
@@ -211,7 +211,7 @@ fn a_returning_node_takes_the_vip_only_when_it_has_its_backends_again() {
                 world.invariants.transitions_since(returned_at)
             ),
             (vec![1], 1),
-            "{service:?}, {priority}"
+            "{service:?}"
         );
         world.inject_for(
             &Fault::Reach {

@@ -176,8 +176,11 @@ fn the_effective_priority_is_at_most_254() {
 
 #[test]
 fn the_effective_priority_is_at_least_1_but_intermediate_sums_are_not_limited() {
-    let mut c = Cluster::new(&[Node::new(100, &[-80, -80]), Node::new(50, &[])]);
-    c.start_all().check(1, 0, true).check(1, 1, true);
+    let mut c = Cluster::new(&[Node::new(100, &[-80, -80]), Node::new(50, &[-80, -80])]);
+    c.start_all()
+        .checks(&[true, true])
+        .check(1, 1, true)
+        .check(2, 1, true);
     assert_eq!(c.holder(), Some(1));
     assert_eq!(c.check(1, 0, false).check(1, 1, false).holder(), Some(2));
     assert_eq!(c.priority(1), Some(1));

@@ -2,13 +2,14 @@
 //! simulation, which would be too slow for half an hour.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Way};
 use chinthe_core::{
     AdminState, Backend, CheckFailure, CommandFailure, Core, FailureKind, Incarnation, Input,
     LinkState, ListenerState, Message, Output, Override, OverrideTarget, OverrideValue, PortId,
-    ServiceId, Stamp, Time, Transition, VipState, ideal_answer,
+    ServiceId, Stamp, Time, Transition, VipState, ideal_answer, wildcard,
 };
 
 use super::facts::{Condition, Facts, Forecast, Record};
@@ -103,6 +104,7 @@ impl<'a> Cluster<'a> {
                 conditions: vec![[Condition::Stopped].into(); setup.nodes],
                 holders: vec![None; setup.vips()],
                 destinations: vec![None; setup.vips()],
+                commands: vec![0; setup.vips()],
             },
             changed_at: BTreeMap::new(),
             moved_at: vec![START; setup.vips()],
@@ -310,7 +312,7 @@ impl Cluster<'_> {
             &Step::Move { vip, to: Some(to) } if !self.is_move_accepted(vip, to) => return,
             &Step::Move { vip, to } => {
                 self.facts.destinations[vip] = to;
-                self.record.commands.push((self.now, vip));
+                self.facts.commands[vip] += 1;
                 let target = OverrideTarget::Vip { vip: vip_name(vip) };
                 self.command(target, OverrideValue::Holder(to.map(member)));
             }
@@ -567,10 +569,19 @@ impl Cluster<'_> {
     }
 
     fn start_path_check(&mut self, node: usize, number: u64) {
-        let (Check { path, .. }, last) = self.daemon(node).paths[&number];
-        let passes = self.connect(path) == Outcome::Works;
+        let (Check { path, listener, .. }, last) = self.daemon(node).paths[&number];
+        let outcome = self.connect(path);
+        let passes = outcome == Outcome::Works;
+        let expects_refusal = matches!(
+            (path.way, listener),
+            (
+                Way::Node { .. },
+                Some(ListenerState::OnlyAtVip | ListenerState::Missing)
+            )
+        );
+        let is_expected = expects_refusal && outcome == Outcome::Fails(FailureKind::Refused);
         let duration = match last {
-            _ if passes => LATENCY * 2,
+            _ if passes || is_expected => LATENCY * 2,
             Some(Outcome::Fails(_)) => NEXT_FAILURE_TIME,
             _ => FIRST_FAILURE_TIME,
         };
@@ -655,17 +666,9 @@ impl Cluster<'_> {
             host.sources
                 .insert(vip_address(vip), (address(node), false));
             for port in self.setup.ports_of(&[vip]) {
-                let state = self.listener_state(node, port);
-                // A service at one VIP has its state there. All other states are the same at each address.
-                let is_exact =
-                    self.setup.ports[port].is_only_at_vip() && self.setup.is_service(port);
-                let ip = if is_exact {
-                    vip_address(vip)
-                } else {
-                    [0; 4].into()
-                };
-                let at = (ip, port_number(port)).into();
-                host.listeners.0.extend(state.map(|state| (at, state)));
+                host.listeners
+                    .0
+                    .extend(self.listener_states(node, vip, port));
             }
         }
         self.input(node, Input::Host(host));
@@ -686,14 +689,31 @@ impl Cluster<'_> {
         }
     }
 
-    fn listener_state(&self, node: usize, port: usize) -> Option<ListenerState> {
+    fn listener_states(
+        &self,
+        node: usize,
+        vip: usize,
+        port: usize,
+    ) -> Vec<(SocketAddr, ListenerState)> {
+        let settings = self.setup.ports[port];
+        let at_vip = SocketAddr::new(vip_address(vip), port_number(port));
+        let any = wildcard(at_vip);
         if !self.listens(node, port) {
-            Some(ListenerState::Missing)
-        } else if self.facts.has(node, Condition::Full(port)) {
-            Some(ListenerState::Full)
-        } else {
-            (self.setup.ports[port].server == Server::BindsVip).then_some(ListenerState::OnlyAtVip)
+            return vec![(any, ListenerState::Missing)];
         }
+        let mut states = Vec::new();
+        if settings.server == Server::BindsVip {
+            states.push((any, ListenerState::OnlyAtVip));
+        }
+        if self.facts.has(node, Condition::Full(port)) {
+            let bound = if settings.is_only_at_vip() {
+                at_vip
+            } else {
+                any
+            };
+            states.push((bound, ListenerState::Full));
+        }
+        states
     }
 
     /// The VIPs and ports at which a node gets clients now.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use chinthe_core::Time;
 
-use super::setup::{Firewall, Setup, Test, backends_of};
+use super::setup::{Setup, Test, backends_of};
 
 /// A condition of one node that lasts until it is ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +37,8 @@ pub(super) struct Facts {
     pub(super) holders: Vec<Option<usize>>,
     /// For each VIP: the destination of an accepted `move`.
     pub(super) destinations: Vec<Option<usize>>,
+    /// For each VIP: the number of accepted `move` commands.
+    pub(super) commands: Vec<usize>,
 }
 
 impl Facts {
@@ -84,8 +86,7 @@ impl Facts {
 
     /// Whether a check or a client would show that this port works if this node were the holder.
     pub(super) fn shows_service(&self, node: usize, port: usize, setup: &Setup) -> bool {
-        self.admits_clients(node, port)
-            && (setup.has_clients || setup.firewall != Firewall::OnlyClients)
+        self.admits_clients(node, port) && setup.shows_open_ports()
     }
 }
 
@@ -117,8 +118,6 @@ pub(super) struct Record {
     /// The facts after each change.
     pub(super) history: Vec<(Time, Facts)>,
     pub(super) forecasts: Vec<Forecast>,
-    /// The accepted `move` commands, each with its VIP.
-    pub(super) commands: Vec<(Time, usize)>,
     pub(super) timeline: Vec<(Time, String)>,
 }
 

@@ -105,7 +105,7 @@ impl Oracle<'_> {
     fn check(&mut self, now: usize) -> Verdict {
         let Moment { facts, holder, .. } = self.evidence.moments[now];
         let before = self.evidence.moments[now - 1].facts;
-        if facts.conditions != before.conditions || facts.destinations != before.destinations {
+        if facts.conditions != before.conditions || facts.commands != before.commands {
             self.check_vrrp(now - 1)?;
             self.changes.push(now);
         }
@@ -156,7 +156,16 @@ impl Oracle<'_> {
         };
         let is_healthier = failures.is_challenger_healthier() && !self.is_owner(holder);
         let is_higher = failures.lead() >= 0 && outranks(&failures);
-        let is_better = is_eligible && (is_healthier || is_higher && self.preempts(node));
+        // Between nodes that serve nothing, the trials decide.
+        let serves = |node| {
+            self.evidence
+                .recent(now)
+                .iter()
+                .all(|moment| self.serves(moment, node))
+        };
+        let is_contested = serves(holder) || serves(node) || !self.setup.shows_open_ports();
+        let is_better =
+            is_eligible && is_contested && (is_healthier || is_higher && self.preempts(node));
         if is_better {
             let failed: Vec<Test> = failures.only_on_holder().collect();
             let mut repaired = self.evidence.failures(Surely, node, holder, now);
@@ -269,7 +278,7 @@ impl Oracle<'_> {
                 && !moment.facts.has(to, Condition::Drained)
         });
         let since = running.last().map_or(at, |moment| moment.at);
-        let counted = self.moves.iter().filter(|one| one.at > since);
+        let counted = self.moves.iter().filter(|one| one.at > since + seconds(1));
         let losses = counted.filter(|one| one.from == to && !one.is_commanded);
         let wait = self.wait(losses.count());
         let waiting = (0..now)
@@ -299,7 +308,7 @@ impl Oracle<'_> {
             return Ok(());
         };
         let pause = self.evidence.moments[now].at.since(earlier.at);
-        let has_answered = self.setup.firewall != Firewall::OnlyClients || self.setup.has_clients;
+        let has_answered = self.setup.shows_open_ports();
         require!(
             is_trial && has_answered && pause >= FIRST_BACK_OFF,
             "bound: node {to} gets the VIP again after {pause:?}"
@@ -418,12 +427,8 @@ impl Oracle<'_> {
 
     /// Whether an operator has lately moved the VIP, or has ended a move.
     fn is_commanded(&self, now: usize) -> bool {
-        let end = self.evidence.moments[now].at;
-        let recent = end - self.evidence.settling_time..=end;
-        self.record
-            .commands
-            .iter()
-            .any(|(at, vip)| *vip == self.group.vips[0] && recent.contains(at))
+        let count = |moment: &Moment<'_>| moment.facts.commands[self.group.vips[0]];
+        count(&self.evidence.recent(now)[0]) != count(&self.evidence.moments[now])
     }
 
     /// The recent destinations of a `move`.

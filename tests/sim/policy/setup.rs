@@ -112,7 +112,8 @@ impl Schedule {
         }
     }
 
-    fn period(self) -> Duration {
+    /// The longest time between two results.
+    pub(super) fn period(self) -> Duration {
         self.interval + self.pass_time.max(self.fail_time)
     }
 
@@ -260,6 +261,11 @@ impl Setup {
     pub(super) fn ports_of(&self, vips: &[usize]) -> impl Iterator<Item = usize> {
         (0..self.ports.len())
             .filter(|port| vips.iter().any(|vip| self.ports[*port].belongs_to(*vip)))
+    }
+
+    /// Whether a path check or a client shows that a port of a holder is open.
+    pub(super) fn shows_open_ports(&self) -> bool {
+        self.has_clients || self.firewall != Firewall::OnlyClients
     }
 
     pub(super) fn is_service(&self, port: usize) -> bool {
