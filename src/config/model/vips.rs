@@ -106,7 +106,7 @@ impl Vip {
             .track
             .iter()
             .any(|track| matches!(track.what, Tracked::Service(_)));
-        if !self.local_ports.is_empty() || !(tracks_service || self.has_service) {
+        if !self.local_ports.is_empty() || !tracks_service && self.services.is_empty() {
             return Vec::new();
         }
         let has_listener = |ip: IpAddr| {

@@ -50,8 +50,8 @@ impl Comparison {
     fn compare_faults(&mut self, tests: &VipTests, member: &Member, context: &Context<'_>) {
         for (id, test) in tests.failing_anywhere(context) {
             let fails_here = context.node.results.get(id, context.now).fails();
-            let fails_there = Streak::of(member, id).is_some_and(Streak::fails);
-            match (fails_here, fails_there) {
+            let other_fails = Streak::of(member, id).is_some_and(Streak::fails);
+            match (fails_here, other_fails) {
                 (false, true) => self.theirs.faults = self.theirs.faults.saturating_add(1),
                 (true, false) => {
                     self.own.faults = self.own.faults.saturating_add(1);

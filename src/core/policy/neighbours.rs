@@ -32,7 +32,7 @@ pub(crate) struct Neighbours {
     pub(crate) neighbour: Option<IpAddr>,
     /// When the last machine on the VIP's network stopped answering. Cleared when one answers
     /// again, or when a peer's advertisement arrives.
-    neighbours_lost_at: Option<Time>,
+    lost_at: Option<Time>,
     /// This node has lost all peers at about the same time as the machines on the VIP's network. So
     /// its own connection has probably failed.
     #[serde(skip)]
@@ -92,13 +92,13 @@ impl Neighbours {
         };
         // If a peer's advertisement has arrived after the neighbours fell silent, this node's own
         // switch port has not failed. Then forget the loss.
-        self.neighbours_lost_at.take_if(|at| {
+        self.lost_at.take_if(|at| {
             context
                 .members
                 .iter()
                 .any(|(_, peer)| peer.advertised_at() > *at)
         });
-        let lost_at = self.neighbours_lost_at.filter(|_| is_missing);
+        let lost_at = self.lost_at.filter(|_| is_missing);
         self.is_cut_off =
             lost_at.is_some_and(|at| context.node.readiness.has_lost_peers_around(at));
         self.debounce
@@ -119,14 +119,14 @@ impl Neighbours {
 
     /// Whether this node has not lost its neighbours, so that rounds may skip the VIP.
     pub(super) fn is_stable(&self) -> bool {
-        self.neighbours_lost_at.is_none()
+        self.lost_at.is_none()
     }
 
     /// Records the guard's report of a machine on the VIP's network that answers, or with `None`
     /// that no machine does.
     pub(crate) fn record_neighbour(&mut self, address: Option<IpAddr>, now: Time) {
         if address != self.neighbour {
-            self.neighbours_lost_at = address.is_none().then_some(now);
+            self.lost_at = address.is_none().then_some(now);
         }
         self.neighbour = address;
     }

@@ -196,7 +196,7 @@ impl Services {
     ) {
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
             self.change_backend(id, |backend| {
-                backend.record_attempt(Some(address), true, now)
+                backend.record_attempt(Some(address), true, now);
             });
             effects.push(Output::PoolsChanged);
             let mut checked = BTreeSet::from([id]);

@@ -135,7 +135,7 @@ pub(super) fn check_move(
             format!(
                 "it has more faults than `{}`{}",
                 name_of(first, core, node),
-                list(": ", faults.into_iter(), "; ")
+                list(": ", faults, "; ")
             )
         }
         MoveRefusal::LowerPriority(first) => format!(

@@ -198,7 +198,7 @@ impl Explainer<'_> {
         let takes_over = of_policy.is_some_and(Reason::is_brief);
 
         if view.is_eligible() {
-            reason += &status::list("; its faults: ", faults.into_iter(), ", ");
+            reason += &status::list("; its faults: ", faults, ", ");
         }
         let base_priority = fitness.base_priority;
         let tracks = self.tracks(vip, view);

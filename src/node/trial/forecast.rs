@@ -338,7 +338,7 @@ impl Prediction<'_> {
     /// The failure for a VIP that loses all listeners, because a new address of the VIP or of its
     /// service doesn't fit the other one.
     fn lost_listeners(&self, vip: &Vip) -> Option<Failure> {
-        if vip.has_service || !vip.local_ports.is_empty() {
+        if !vip.services.is_empty() || !vip.local_ports.is_empty() {
             return None;
         }
         let old_vip = self.baseline.predecessors(vip).next()?;

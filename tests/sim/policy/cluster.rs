@@ -236,7 +236,7 @@ impl<'a> Cluster<'a> {
             }
             Output::CheckPaths(checks) => self.replace_path_checks(node, checks),
             Output::CheckBackend { backend } => {
-                self.start_run(node, Probe::Backend(backend.0 as usize))
+                self.start_run(node, Probe::Backend(backend.0 as usize));
             }
             Output::RunCheck { check } => self.start_run(node, Probe::ExtraCheck(check.0 as usize)),
             Output::BackendChanged { .. } => self.publish_views(node),
@@ -350,7 +350,7 @@ impl Cluster<'_> {
             }
             (Condition::PoweredOff, true) => self.end_daemon(node),
             (Condition::Stopped | Condition::PoweredOff, false) if self.facts.runs(node) => {
-                self.start(node)
+                self.start(node);
             }
             (Condition::OldFile, _) if self.facts.runs(node) => {
                 let (settings, now) = (self.setup.settings(node, begins), self.now);
