@@ -379,6 +379,13 @@ mod tests {
                 },
                 now,
             );
+            core.handle(
+                Input::Gateway {
+                    vip: VIP,
+                    answers: None,
+                },
+                now,
+            );
             let others = (1..count).chain([HOLDER]).collect();
             Self {
                 core,

@@ -129,6 +129,10 @@ impl TestNode {
             state: LinkState::Up,
             mac: Mac([2; 6]),
         });
+        node.handle(Input::Gateway {
+            vip: VIP,
+            answers: None,
+        });
         for backend in backends {
             node.check_backend(&backend.name, true);
         }
@@ -670,6 +674,8 @@ fn holder_of(vips: u32) -> TestNode {
             },
             node.now,
         );
+        node.core
+            .record(Input::Gateway { vip, answers: None }, node.now);
     }
     node.run_for(Duration::from_secs(1));
     assert!(node.core.vips().iter().all(VipInstance::is_holding));

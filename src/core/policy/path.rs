@@ -93,6 +93,7 @@ impl PathPolicy {
     ) -> Vec<Sample> {
         let Context { now, node, .. } = *context;
         let paths = &node.paths;
+        self.end_marks_after_repair(tests, context);
         self.read_checks(vip, term, context);
         let is_holder = term.is_some();
         let holder = election::holder(context.members, vip.id, now);
@@ -152,7 +153,7 @@ impl PathPolicy {
             }
             self.marks = failing;
         } else {
-            self.review_marks(tests, holder, context);
+            self.end_shared_marks(holder, context);
         }
         samples
     }
@@ -185,17 +186,32 @@ impl PathPolicy {
             })
     }
 
-    /// Ends the marks of a backup whose ports are repaired, or fail on the next holder, too.
-    fn review_marks(
-        &mut self,
-        tests: &VipTests,
-        holder: Option<Advertising<'_>>,
-        context: &Context<'_>,
-    ) {
+    /// Ends the marks when a marked port or its listener opens. On a holder the failed checks are then
+    /// outdated, so its grace begins again.
+    fn end_marks_after_repair(&mut self, tests: &VipTests, context: &Context<'_>) {
+        let paths = &context.node.paths;
+        let is_checked = paths.abilities.closed_ports.is_some();
+        for (id, before) in std::mem::take(&mut self.marks) {
+            let Some(port) = tests.ports.iter().find(|port| port.id == id) else {
+                continue;
+            };
+            let mut state = PortState::of(port, &paths.abilities, &paths.host.listeners);
+            state.is_closed |= before.is_closed && !is_checked;
+            let has_opened = before.is_closed && !state.is_closed;
+            if has_opened || before.lacks_listener && !state.lacks_listener {
+                self.fails_since = None;
+                self.silent_since = None;
+                return self.marks.clear();
+            }
+            self.marks.insert(id, state);
+        }
+    }
+
+    /// Ends a backup's marks of the ports that fail on the next holder, too.
+    fn end_shared_marks(&mut self, holder: Option<Advertising<'_>>, context: &Context<'_>) {
         let Context {
             now, members, node, ..
         } = *context;
-        let abilities = &node.paths.abilities;
         // While a holder serves nothing, the marks record which nodes have been tried.
         let partly_failing = holder.filter(|&(member, _, vip)| {
             let term = vip.term;
@@ -205,22 +221,7 @@ impl PathPolicy {
             let mut failures = node.paths.failed_checks(members, now);
             partly_failing.is_some_and(|(id, ..)| failures.any(|failure| failure == (id, port)))
         };
-        let is_checked = abilities.closed_ports.is_some() && !abilities.awaits_check;
-        let marks = std::mem::take(&mut self.marks);
-        for port in &tests.ports {
-            let Some(&before) = marks.get(&port.id) else {
-                continue;
-            };
-            let mut state = PortState::of(port, abilities, &node.paths.host.listeners);
-            state.is_closed |= before.is_closed && !is_checked;
-            let has_opened = before.is_closed && !state.is_closed;
-            if has_opened || before.lacks_listener && !state.lacks_listener {
-                return self.marks.clear();
-            }
-            if !is_shared(port.id) {
-                self.marks.insert(port.id, state);
-            }
-        }
+        self.marks.retain(|port, _| !is_shared(*port));
     }
 
     /// Whether a backup should have a listener at this address of the VIP.
