@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
-use std::process::Command;
+use std::net::{Ipv6Addr, SocketAddr, TcpStream};
+use std::process::{Child, Command, Stdio};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
-use super::files::{self, BACKEND_PORT, MAX_CONNECTIONS};
-use super::plan::{CHECKED_PORT, Families, Fault, Plan, Setup};
+use super::bystander;
+use super::files::{self, BACKEND_PORT, MAX_CONNECTIONS, PROCESS_NAME};
+use super::plan::{CHECKED_PORT, Check, Families, Fault, Plan, Setup};
 use super::server::{Server, State};
 use super::wire::connect;
 use crate::generated::seeds;
@@ -22,7 +23,9 @@ use crate::support::scene::WAIT_TIMEOUT;
 pub(super) struct Cluster {
     pub(super) plan: Plan,
     /// The backends or the local programs, by machine and port.
-    servers: BTreeMap<(&'static str, u16), Server>,
+    servers: BTreeMap<(&'static str, u16), Vec<Server>>,
+    /// What a check by `process` looks for. It ends when its input is closed.
+    process: Child,
     /// The connections that keep a proxy at its limit.
     idle_clients: Vec<TcpStream>,
     drained: Vec<&'static str>,
@@ -40,22 +43,26 @@ impl Cluster {
             .arg(hosts)
             .arg("/etc/hosts")
             .succeed()?;
+        let program = sandbox.directory().join(PROCESS_NAME);
+        std::os::unix::fs::symlink("/bin/sh", &program)?;
+        let process = Command::new(program).stdin(Stdio::piped()).spawn()?;
         let lab = Lab::builder(sandbox)
             .program(seeds::program())
             .nodes(plan.nodes.len())
-            .backends(plan.setup.backends().len())
+            .backends(bystander::BACKEND_NUMBER)
             .config(ConfigSource::Text(files::configuration(plan)))
             .without_daemons()
             .start()?;
         let mut cluster = Self {
             plan: plan.clone(),
             servers: BTreeMap::new(),
+            process,
             idle_clients: Vec::new(),
             drained: Vec::new(),
             powered_off: Vec::new(),
             lab,
         };
-        for name in plan.setup.backends() {
+        for name in plan.setup.backends().iter().chain(&[bystander::BACKEND]) {
             cluster.start_servers(name, &[BACKEND_PORT])?;
         }
         for name in plan.nodes {
@@ -65,9 +72,36 @@ impl Cluster {
     }
 
     fn start_servers(&mut self, name: &'static str, ports: &[u16]) -> Outcome {
+        let machine = self.lab.machine(name)?;
+        let ips = if self.plan.binds_only_vip && self.plan.nodes.contains(&name) {
+            self.plan.vip_addresses()
+        } else {
+            vec![Ipv6Addr::UNSPECIFIED.into()]
+        };
         for &port in ports {
-            let server = Server::start(self.lab.machine(name)?, port)?;
-            self.servers.insert((name, port), server);
+            let servers = ips
+                .iter()
+                .map(|ip| Server::start(machine, (*ip, port).into()));
+            self.servers
+                .insert((name, port), servers.collect::<Result<_, _>>()?);
+        }
+        self.set_process(name, true)
+    }
+
+    /// All machines have one list of processes, so a mount hides the process where it has stopped.
+    fn set_process(&self, name: &str, runs: bool) -> Outcome {
+        if self.plan.check == Check::Process {
+            let script = if runs {
+                "[ -e $0/stat ] || umount $0"
+            } else {
+                "mount -t tmpfs none $0"
+            };
+            let directory = format!("/proc/{}", self.process.id());
+            self.lab
+                .machine(name)?
+                .command("sh")
+                .args(["-c", script, &directory])
+                .succeed()?;
         }
         Ok(())
     }
@@ -79,8 +113,10 @@ impl Cluster {
         }
         let node = self.lab.node(name)?;
         host::prepare(node)?;
-        if self.plan.setup == Setup::Primary {
-            host::open(node, &[format!("tcp dport {CHECKED_PORT}")])?;
+        if !self.plan.setup.is_service() && !self.plan.lists_local_ports {
+            for port in self.plan.setup.ports() {
+                host::open(node, &[format!("tcp dport {port}")])?;
+            }
         }
         Ok(node.start()?)
     }
@@ -115,13 +151,15 @@ impl Cluster {
     fn cause_fault_on(&mut self, name: &'static str, fault: Fault) -> Outcome {
         let machine = self.lab.machine(name)?;
         match fault {
+            Fault::ProgramStops if self.plan.stops_gracefully => {
+                self.set_servers(name, State::Closed);
+            }
             Fault::ProgramStops => {
                 for &port in self.faulty_ports() {
-                    self.servers
-                        .remove(&(name, port))
-                        .ok_or("no such server")?
-                        .stop()?;
+                    let servers = self.servers.remove(&(name, port)).ok_or("no such server")?;
+                    servers.into_iter().try_for_each(Server::stop)?;
                 }
+                self.set_process(name, !self.faulty_ports().contains(&CHECKED_PORT))?;
             }
             Fault::ProgramHangs => self.set_servers(name, State::Hangs),
             Fault::ProgramFails => self.set_servers(name, State::Fails),
@@ -174,7 +212,9 @@ impl Cluster {
 
     fn set_servers(&self, name: &'static str, state: State) {
         for &port in self.faulty_ports() {
-            self.servers[&(name, port)].set(state);
+            for server in &self.servers[&(name, port)] {
+                server.set(state);
+            }
         }
     }
 
@@ -183,6 +223,8 @@ impl Cluster {
     fn close_ports(&self, name: &str) -> Outcome {
         let (hook, port_field) = if self.plan.setup == Setup::Kernel && self.is_fault_in_service() {
             ("forward", "meta l4proto tcp ct original proto-dst")
+        } else if self.plan.is_udp() {
+            ("input", "udp dport")
         } else {
             ("input", "tcp dport")
         };
@@ -191,9 +233,13 @@ impl Cluster {
         } else {
             ""
         };
+        let only_new = if self.plan.is_udp() {
+            ""
+        } else {
+            "tcp flags syn / syn,ack"
+        };
         for port in self.faulty_ports() {
-            let condition =
-                format!("iif != lo {family} {port_field} {port} tcp flags syn / syn,ack");
+            let condition = format!("iif != lo {family} {port_field} {port} {only_new}");
             drop_packets(self.lab.machine(name)?, hook, &condition)?;
         }
         Ok(())
@@ -211,10 +257,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// How often any node has acquired the VIP.
-    pub(super) fn count_takeovers(&self) -> usize {
+    /// How often any node has acquired a VIP.
+    pub(super) fn count_takeovers(&self, vip: &str) -> usize {
         let logs = self.lab.nodes().iter().map(Node::log_text);
-        logs.map(|log| log.matches("vip.acquired").count()).sum()
+        let is_takeover = |line: &&str| line.contains("vip.acquired") && line.contains(vip);
+        logs.map(|log| log.lines().filter(is_takeover).count())
+            .sum()
     }
 
     /// Runs `drain --node` on that node. Returns whether the command has succeeded.

@@ -3,11 +3,14 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use super::plan::{CHECKED_PORT, FIRST_HOLDER, Plan, Setup};
+use super::bystander;
+use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Plan, Setup};
 
 pub(super) const VIP_NAME: &str = "vi_1";
 /// The name of the service, or of the local program's check.
 pub(super) const PROGRAM_NAME: &str = "myapp";
+/// The name of the local program in the list of processes.
+pub(super) const PROCESS_NAME: &str = "myappd";
 /// The name of the backend that has the addresses of all servers.
 pub(super) const POOL_NAME: &str = "mypool";
 pub(super) const BACKEND_PORT: u16 = 8000;
@@ -17,9 +20,13 @@ pub(super) const MAX_CONNECTIONS: usize = 100;
 /// This time and the advertisement interval are longer than the defaults, so that many clusters can
 /// share a busy machine.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(3);
-const ADVERTISEMENT_INTERVAL: &str = "500ms";
+pub(super) const ADVERTISEMENT_INTERVAL: &str = "500ms";
 
 pub(super) fn configuration(plan: &Plan) -> String {
+    without_bystander(plan) + &bystander::configuration(plan)
+}
+
+pub(super) fn without_bystander(plan: &Plan) -> String {
     let program = if plan.setup.is_service() {
         service(plan)
     } else {
@@ -75,7 +82,7 @@ fn vip(plan: &Plan) -> Vec<String> {
     if plan.is_active_all {
         lines.push("active = 'all'".into());
     }
-    if plan.setup == Setup::LocalPorts {
+    if plan.lists_local_ports {
         lines.push(format!("local_ports = {:?}", plan.setup.ports()));
     }
     if let Some(weight) = plan.track_weight {
@@ -93,37 +100,49 @@ fn vip(plan: &Plan) -> Vec<String> {
 
 fn local_check(plan: &Plan) -> Vec<String> {
     let mut lines = vec![
-        format!("[[check]]\nname = '{PROGRAM_NAME}'\nport = {CHECKED_PORT}"),
-        check_options(plan),
+        format!("[[check]]\nname = '{PROGRAM_NAME}'"),
+        check_options(plan.check),
     ];
+    if matches!(plan.check, Check::Tcp | Check::Http) {
+        lines.push(format!("port = {CHECKED_PORT}"));
+    }
     if plan.setup == Setup::Primary {
         lines.push("path = '/primary'\npasses_on = 'one'".into());
     }
     lines
 }
 
-fn service(plan: &Plan) -> Vec<String> {
+/// The addresses of the service: wildcards, unless these would include the second VIP.
+pub(super) fn listeners(plan: &Plan) -> Vec<SocketAddr> {
     let listen = plan.destinations().into_iter().map(|destination| {
-        let any: IpAddr = if destination.is_ipv4() {
+        let ip: IpAddr = if destination.is_ipv4() == bystander::address(plan).is_ipv4() {
+            destination.ip()
+        } else if destination.is_ipv4() {
             Ipv4Addr::UNSPECIFIED.into()
         } else {
             Ipv6Addr::UNSPECIFIED.into()
         };
-        SocketAddr::new(any, destination.port())
+        SocketAddr::new(ip, destination.port())
     });
+    listen.collect()
+}
+
+fn service(plan: &Plan) -> Vec<String> {
     let mut lines = vec![
         // The clients of a full proxy fill this backlog within seconds.
         "[proxy]\nworkers = 1\nbacklog = 32".into(),
         format!("[[service]]\nname = '{PROGRAM_NAME}'"),
-        format!("listen = {}", array(listen)),
+        format!("listen = {}", array(listeners(plan))),
     ];
     if plan.setup == Setup::Kernel {
         lines.push("forward = 'kernel'".into());
+    } else if plan.is_udp() {
+        lines.push("protocol = 'udp'".into());
     } else {
         lines.push(format!("max_connections = {MAX_CONNECTIONS}"));
         lines.push("timeout = { client = '10m', server = '10m' }".into());
     }
-    lines.push(format!("[service.check]\n{}", check_options(plan)));
+    lines.push(format!("[service.check]\n{}", check_options(plan.check)));
     let backend = |name: &str, address: String| {
         format!("[[service.backend]]\nname = '{name}'\naddress = '{address}'")
     };
@@ -140,9 +159,17 @@ fn service(plan: &Plan) -> Vec<String> {
     lines
 }
 
-fn check_options(plan: &Plan) -> String {
-    let kind = if plan.has_http_check { "http" } else { "tcp" };
-    format!("type = '{kind}'\ninterval = '2s'\ntimeout = '1500ms'\nfall = 2\nrise = 2")
+pub(super) fn check_options(check: Check) -> String {
+    let kind = match check {
+        Check::Tcp => "type = 'tcp'".into(),
+        Check::Http => "type = 'http'".into(),
+        Check::Udp => "type = 'udp'\nsteps = [{ send = '?' }, { expect = 'web' }]".into(),
+        Check::Command => {
+            format!("command = ['/bin/bash', '-c', ': </dev/tcp/127.0.0.1/{CHECKED_PORT}']")
+        }
+        Check::Process => format!("process = '{PROCESS_NAME}'"),
+    };
+    format!("{kind}\ninterval = '2s'\ntimeout = '1500ms'\nfall = 2\nrise = 2")
 }
 
 /// A name and the lab's address for each server, in each family of the VIP.
@@ -164,7 +191,7 @@ fn servers(plan: &Plan) -> Vec<(String, IpAddr)> {
 }
 
 /// A TOML array of strings.
-fn array(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub(super) fn array(items: impl IntoIterator<Item = impl ToString>) -> String {
     let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
     format!("{texts:?}")
 }

@@ -13,11 +13,19 @@
 //! 5. If `status` exits with 0 and has no note, clients are served again after a node's power-off.
 //! 6. If `drain --node` succeeds, no new client fails when that node is switched off.
 //! 7. A fault that all nodes share, and a full program, leave the VIP on its holder, unless a tracked
-//!    check fails. No connection hangs unless its own server does.
+//!    check fails, or all ports are closed: then each node is tried once in 30 s at most.
+//!    No connection hangs unless its own server does.
 //! 8. After the repair, `status` returns to 0 by itself.
 //! 9. A fault of one node costs no client, unless the other nodes can't replace that node.
+//!    Clients on intact nodes are served like the others.
+//! 10. A second VIP and its service keep their clients and their holder, and no report names them,
+//!     unless the fault takes their nodes away.
+//! 11. If clients fail after the reload of a mistaken file, that command has warned. A refused reload
+//!     costs no client. The command names a node that is off, and accepts the old file again.
 
 mod blame;
+mod bystander;
+mod change;
 mod cluster;
 mod files;
 mod next_step;
@@ -43,7 +51,7 @@ use self::wire::Wire;
 use super::seeds::Generator;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::{WAIT_TIMEOUT, holder};
+use crate::support::scene::WAIT_TIMEOUT;
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
@@ -70,6 +78,8 @@ struct Baseline {
     /// The notes of all nodes.
     notes: Vec<Problem>,
     takeovers: usize,
+    second_takeovers: usize,
+    taken_at: Instant,
 }
 
 fn the_reports_agree_with_the_wire(sandbox: Sandbox, seed: u64) -> Outcome {
@@ -103,7 +113,12 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
     let mut cluster = Cluster::start(sandbox, &plan)?;
     let mut wire = Wire::watch(&cluster.lab, &plan)?;
     let baseline = await_start(&cluster, &wire)?;
-    wire.open_connections(&cluster.lab)?;
+    if !plan.is_udp() {
+        wire.open_connections(&cluster.lab)?;
+    }
+    if plan.has_clients_on_nodes {
+        wire.start_clients_on_nodes(&cluster.lab, &plan)?;
+    }
 
     wire.log("the fault begins");
 
@@ -122,7 +137,11 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
         observed = later;
         found.retain(|violation, _| found_again.contains_key(violation));
     }
-    next_step::check(&mut cluster, &wire, &observed, &mut found)?;
+    wire.on_nodes.clear();
+    match plan.mistake {
+        Some(mistake) => change::check(&cluster, &wire, mistake, &mut found)?,
+        None => next_step::check(&mut cluster, &wire, &observed, &mut found)?,
+    }
 
     wire.log("the repair begins");
     let recovery = cluster
@@ -130,6 +149,8 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
         .and_then(|()| await_healthy(&cluster, &wire));
     if let Err(error) = recovery {
         found.insert(Violation::NoRecovery, error.to_string());
+    } else {
+        next_step::check_after_repair(&mut cluster, &wire, &mut found)?;
     }
     wire.log("the end");
     for (violation, example) in &found {
@@ -153,7 +174,12 @@ fn await_start(cluster: &Cluster, wire: &Wire) -> Result<Baseline, Box<dyn Error
         let words = ["move", files::VIP_NAME, FIRST_HOLDER, "--for", "1h"];
         nodes[0].command().args(words).succeed()?;
     }
-    let reports_holder = |node: &Node| holder(node).as_deref() == Some(FIRST_HOLDER);
+    let reports_holder = |node: &Node| {
+        node.status().is_ok_and(|status| {
+            let vips = &status["vips"];
+            vips[0]["holder"] == FIRST_HOLDER && vips[1]["holder"] == cluster.plan.second_holder
+        })
+    };
     cluster
         .lab
         .wait_for("the first holder", 2 * WAIT_TIMEOUT, || {
@@ -166,7 +192,9 @@ fn await_start(cluster: &Cluster, wire: &Wire) -> Result<Baseline, Box<dyn Error
     }
     Ok(Baseline {
         notes: reported,
-        takeovers: cluster.count_takeovers(),
+        takeovers: cluster.count_takeovers(files::VIP_NAME),
+        second_takeovers: cluster.count_takeovers(bystander::VIP_NAME),
+        taken_at: Instant::now(),
     })
 }
 
@@ -193,7 +221,7 @@ fn await_healthy(cluster: &Cluster, wire: &Wire) -> Outcome {
     }
 }
 
-/// Takes an observation, and checks the properties 1 to 4, 7 and 9.
+/// Takes an observation, and checks the properties 1 to 4, 7, 9 and 10.
 fn observe(
     cluster: &Cluster,
     wire: &Wire,
@@ -210,8 +238,10 @@ fn observe(
     properties::check_false_alarms(plan, &seen, &mut found);
     properties::check_omissions(plan, &seen, &baseline.notes, &mut found);
     blame::check(cluster, &seen, &mut found);
-    let moves = cluster.count_takeovers() - baseline.takeovers;
-    properties::check_holder(plan, &seen, moves, &mut found);
+    let moves = cluster.count_takeovers(files::VIP_NAME) - baseline.takeovers;
+    properties::check_holder(plan, &seen, moves, baseline.taken_at.elapsed(), &mut found);
+    let second_moves = cluster.count_takeovers(bystander::VIP_NAME) - baseline.second_takeovers;
+    bystander::check(plan, &seen, second_moves, &mut found);
     properties::check_connections(plan, &seen, &mut found);
     properties::check_failover(plan, &seen, &mut found);
     println!("this observation has: {:?}", found.keys());

@@ -7,9 +7,9 @@ use chinthe_lab::holds_within;
 
 use super::cluster::Cluster;
 use super::files::HANG_TIMEOUT;
-use super::observation::Observation;
+use super::observation::{Observation, Status};
 use super::violation::{Violation, Violations};
-use super::wire::{CLIENT_TIMEOUT, Wire, forget_holder, is_served};
+use super::wire::{CLIENT_TIMEOUT, Wire, find_holders, forget_holder, is_served};
 use crate::support::harness::Outcome;
 use crate::support::scene::WAIT_TIMEOUT;
 
@@ -31,18 +31,43 @@ pub(super) fn check(
         .iter()
         .find(|name| seen.holders.contains(**name) == plan.is_holder_next);
     let node = *chosen.unwrap_or(&running[0]);
-    let is_all_clear = seen
-        .statuses
-        .values()
-        .any(|status| status.exits_with_0 && status.problems.is_empty());
-    if plan.drains_next {
-        check_drain(cluster, wire, node, &served, found)?;
-    } else if is_all_clear {
-        wire.log(&format!("{node} loses its power"));
-        power_off(cluster, node)?;
-        if !wire.is_served_within(WAIT_TIMEOUT, &served) {
-            found.insert(Violation::NoSpare, format!("clients fail without {node}"));
-        }
+    if !plan.drains_next && seen.statuses.values().any(Status::is_all_clear) {
+        check_power_off(cluster, wire, node, &served, found)
+    } else {
+        check_drain(cluster, wire, node, &served, found)
+    }
+}
+
+/// Takes the holder away after the repair. A fault must leave nothing behind that makes a spare
+/// useless.
+pub(super) fn check_after_repair(
+    cluster: &mut Cluster,
+    wire: &Wire,
+    found: &mut Violations,
+) -> Outcome {
+    let plan = &cluster.plan;
+    let holders = find_holders(&cluster.lab, plan)?;
+    let holder = plan.nodes.iter().find(|name| holders.contains(**name));
+    let node = *holder.ok_or("no node answers for the VIP")?;
+    let served = plan.destinations();
+    if Status::of(cluster.lab.node(node)?)?.is_all_clear() {
+        check_power_off(cluster, wire, node, &served, found)
+    } else {
+        check_drain(cluster, wire, node, &served, found)
+    }
+}
+
+fn check_power_off(
+    cluster: &mut Cluster,
+    wire: &Wire,
+    node: &'static str,
+    served: &[SocketAddr],
+    found: &mut Violations,
+) -> Outcome {
+    wire.log(&format!("{node} loses its power"));
+    power_off(cluster, node)?;
+    if !wire.is_served_within(WAIT_TIMEOUT, served) {
+        found.insert(Violation::NoSpare, format!("clients fail without {node}"));
     }
     Ok(())
 }

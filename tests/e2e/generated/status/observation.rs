@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::net::SocketAddr;
 use std::thread;
 use std::time::Instant;
 
-use chinthe_lab::Node;
+use chinthe_lab::{Node, Tally};
 use serde::Deserialize;
 
 use super::cluster::Cluster;
@@ -43,6 +44,9 @@ pub(super) struct Finding {
 
 pub(super) struct Observation {
     pub(super) clients: Results,
+    /// The clients of the second VIP.
+    pub(super) second_clients: Tally,
+    pub(super) clients_on_nodes: BTreeMap<(&'static str, SocketAddr), Tally>,
     /// The servers of the open connections that hang.
     pub(super) hanging: Vec<String>,
     pub(super) holders: BTreeSet<String>,
@@ -70,6 +74,20 @@ impl Status {
         })
     }
 
+    pub(super) fn is_all_clear(&self) -> bool {
+        self.exits_with_0 && self.problems.is_empty()
+    }
+
+    /// The first line without its parts of the form "`ha1` holds `vi_1`, `vi_2`".
+    pub(super) fn first_line_without_holders(&self) -> String {
+        let parts = self.first_line().split_inclusive(['.', ';']);
+        let names_holder = |part: &str| {
+            part.split_once("` holds ")
+                .is_some_and(|(_, vips)| vips.split(' ').all(|word| word.starts_with("`vi_")))
+        };
+        parts.filter(|part| !names_holder(part)).collect()
+    }
+
     pub(super) fn first_line(&self) -> &str {
         self.text.lines().next().unwrap_or_default()
     }
@@ -92,6 +110,12 @@ impl Observation {
         let metrics = lab.nodes().iter().flat_map(scrape).collect();
         let observation = Self {
             clients,
+            second_clients: wire.second.tally(since),
+            clients_on_nodes: wire
+                .on_nodes
+                .iter()
+                .map(|(key, client)| (*key, client.tally(since)))
+                .collect(),
             holders,
             statuses,
             findings: run_doctors(cluster)?,

@@ -63,6 +63,30 @@ pub(super) enum Fault {
     InvalidClusterReload,
 }
 
+/// The type of the health check, or of the tracked check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Check {
+    Tcp,
+    Http,
+    /// A request and its reply. The service has this protocol, too.
+    Udp,
+    /// A script that connects to the local program.
+    Command,
+    Process,
+}
+
+/// What is wrong in a valid file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mistake {
+    BackendPort,
+    BackendAddress,
+    ListenAddress,
+    ListenVersion,
+    CheckPort,
+    /// A machine outside the cluster has the VIP's new address.
+    VipAddress,
+}
+
 /// The machines that have the fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
@@ -85,10 +109,9 @@ pub(super) struct Plan {
     pub(super) lists_nodes: bool,
     /// The service has one backend, whose name has the addresses of all servers.
     pub(super) has_backend_name: bool,
-    /// The health check or the tracked check has the type `http`, and not `tcp`.
-    pub(super) has_http_check: bool,
+    pub(super) check: Check,
     /// The weight with which the VIP tracks the service or the check.
-    pub(super) track_weight: Option<u8>,
+    pub(super) track_weight: Option<i16>,
     pub(super) fault: Option<(Fault, Place)>,
     /// The names of the machines at the fault's place.
     pub(super) faulty: Vec<&'static str>,
@@ -104,6 +127,19 @@ pub(super) struct Plan {
     pub(super) is_holder_next: bool,
     /// The first holder has the VIP by `chinthe move`, and not by its priority.
     pub(super) is_moved: bool,
+    /// The node with the highest priority for the [second VIP](super::bystander).
+    pub(super) second_holder: &'static str,
+    pub(super) is_second_udp: bool,
+    /// Each running node is a client of the VIP, too.
+    pub(super) has_clients_on_nodes: bool,
+    /// The local program listens only at the VIP.
+    pub(super) binds_only_vip: bool,
+    /// The VIP has `local_ports`. Otherwise only the tracked check knows of a local program.
+    pub(super) lists_local_ports: bool,
+    /// A program that stops closes its ports, and goes on serving its open connections.
+    pub(super) stops_gracefully: bool,
+    /// The operator changes the file while the fault lasts.
+    pub(super) mistake: Option<Mistake>,
 }
 
 impl Setup {
@@ -237,7 +273,11 @@ impl Plan {
             has_majority,
             lists_nodes: has_majority || random.per_mille(700),
             has_backend_name: setup.is_service() && random.coin(),
-            has_http_check: setup == Primary || random.coin(),
+            check: if setup == Primary || random.coin() {
+                Check::Http
+            } else {
+                Check::Tcp
+            },
             track_weight: match setup {
                 Proxy | Kernel => random.pick(&[None, Some(0), Some(2)]),
                 LocalPorts => random.pick(&[Some(0), Some(2)]),
@@ -251,6 +291,13 @@ impl Plan {
             drains_next: random.coin(),
             is_holder_next: random.per_mille(750),
             is_moved: random.per_mille(300),
+            second_holder: FIRST_HOLDER,
+            is_second_udp: false,
+            has_clients_on_nodes: false,
+            binds_only_vip: false,
+            lists_local_ports: setup == LocalPorts,
+            stops_gracefully: false,
+            mistake: None,
         };
         // Both faults have the same places and ports.
         if plan.has(&[Fault::ProgramHangs]) && random.per_mille(400) {
@@ -260,7 +307,78 @@ impl Plan {
         if setup.is_service() && closes_port && is_on_one_node && random.per_mille(400) {
             plan.fault = Some((Fault::BackendsUnreachable, place));
         }
+        plan.choose_mistake(&mut random);
+        plan.choose_programs(&mut random);
         plan
+    }
+
+    /// A plan with a mistake has no other fault than a standby that is off.
+    fn choose_mistake(&mut self, random: &mut Random) {
+        use Mistake::{
+            BackendAddress, BackendPort, CheckPort, ListenAddress, ListenVersion, VipAddress,
+        };
+
+        if !random.per_mille(200) {
+            return;
+        }
+        self.mistake = Some(if self.setup.is_service() {
+            random.pick(&[
+                BackendAddress,
+                BackendPort,
+                CheckPort,
+                ListenAddress,
+                ListenVersion,
+                VipAddress,
+            ])
+        } else {
+            random.pick(&[CheckPort, VipAddress])
+        });
+        self.fault = None;
+        self.faulty.clear();
+        if self.survives_loss_of_a_node() && random.coin() {
+            let fault = random.pick(&[Fault::DaemonStops, Fault::PoweredOff]);
+            self.fault = Some((fault, Place::Standby));
+            self.faulty = Place::Standby.choose_machines(self.nodes, random);
+        }
+    }
+
+    fn choose_programs(&mut self, random: &mut Random) {
+        self.second_holder = random.pick(self.nodes);
+        self.is_second_udp = random.coin();
+        self.has_clients_on_nodes = random.per_mille(400);
+        self.stops_gracefully = self.has(&[Fault::ProgramStops]) && random.coin();
+        if self.track_weight == Some(2) && random.coin() {
+            self.track_weight = Some(-20);
+        }
+        // UDP has neither an accept queue nor a status.
+        let needs_tcp = self.has(&[Fault::ProgramIsFull, Fault::ProgramFails]);
+        if self.setup == Setup::Proxy && !needs_tcp && random.per_mille(300) {
+            self.check = Check::Udp;
+        }
+        if self.setup != Setup::LocalPorts {
+            return;
+        }
+        self.check = random.pick(&[self.check, Check::Command, Check::Process]);
+        if self.is_active_all {
+            return;
+        }
+        // No other check can reach such a program on a standby.
+        self.binds_only_vip = self.check == Check::Process
+            && !self.has(&[Fault::ProgramIsFull])
+            && random.per_mille(700);
+        let stops_on_one_node =
+            self.has(&[Fault::ProgramStops]) && self.is_at(&[Place::Holder, Place::Standby]);
+        if stops_on_one_node && self.fails_check() && random.coin() {
+            self.lists_local_ports = false;
+        }
+    }
+
+    pub(super) fn survives_loss_of_a_node(&self) -> bool {
+        !self.has_majority || self.nodes.len() > 2
+    }
+
+    pub(super) fn is_udp(&self) -> bool {
+        self.check == Check::Udp
     }
 
     pub(super) fn vip_addresses(&self) -> Vec<IpAddr> {
@@ -313,7 +431,11 @@ impl Plan {
     /// Whether the fault fails the health check of a backend, or the check of a local program.
     pub(super) fn fails_check(&self) -> bool {
         if self.has(&[Fault::ProgramHangs, Fault::ProgramFails]) {
-            self.has_http_check
+            matches!(self.check, Check::Http | Check::Udp)
+        } else if self.check == Check::Process {
+            self.has(&[Fault::ProgramStops])
+                && !self.stops_gracefully
+                && self.faulty_ports.contains(&CHECKED_PORT)
         } else if self.setup.is_service() {
             self.is_on_backends() || self.has(&[Fault::BackendsUnreachable])
         } else {
@@ -329,6 +451,10 @@ impl Plan {
         // The file doesn't name the port of a primary's clients.
         let closes_unknown_port = self.has(&[Fault::PortClosed]) && self.setup == Setup::Primary;
         let has_errors = self.has(&[Fault::ProgramFails]);
-        (hangs_unseen || closes_unknown_port || has_errors) && !self.fails_check()
+        // Nothing can connect to such a program on a node that doesn't hold the VIP.
+        let is_hidden = self.binds_only_vip
+            && self.is_at(&[Place::Standby])
+            && self.has(&[Fault::ProgramStops, Fault::PortClosed]);
+        (is_hidden || hangs_unseen || closes_unknown_port || has_errors) && !self.fails_check()
     }
 }

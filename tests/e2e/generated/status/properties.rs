@@ -1,5 +1,7 @@
 //! The properties 1, 2, 3, 7 and 9, which compare the two sides of an observation.
 
+use std::time::Duration;
+
 use chinthe_lab::ExchangeFailure;
 
 use super::files::{PROGRAM_NAME, VIP_NAME};
@@ -16,6 +18,9 @@ const SCRAPE_ALERTS: [&str; 3] = [
     "ChintheNodeNotScraped",
 ];
 
+/// A VIP that serves no client is tried on each node at most once in this time.
+const TRIAL_BACK_OFF: Duration = Duration::from_secs(30);
+
 /// Property 1.
 pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violations) {
     if plan.may_go_unreported() {
@@ -31,7 +36,9 @@ pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violati
         }
         for (node, status) in &seen.statuses {
             let line = status.first_line();
-            if status.exits_with_0 || !names_outage(line, destination.port()) {
+            if status.exits_with_0
+                || !names_outage(&status.first_line_without_holders(), destination.port())
+            {
                 found.insert(
                     Violation::OutageNotInFirstLine,
                     format!("{outage}; {node}: {line}"),
@@ -41,12 +48,11 @@ pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violati
     }
 }
 
-/// Whether a line names the port, its program or its VIP, other than to name the VIP's holder.
+/// Whether a line names the port, its program or its VIP.
 fn names_outage(line: &str, port: u16) -> bool {
-    let rest = line.replace(&format!("` holds `{VIP_NAME}`"), "");
     [PROGRAM_NAME, VIP_NAME, &port.to_string()]
         .iter()
-        .any(|name| rest.contains(name))
+        .any(|name| line.contains(name))
 }
 
 /// Property 2.
@@ -115,12 +121,28 @@ pub(super) fn check_omissions(
     }
 }
 
-/// The first half of property 7. `moves` counts the takeovers since the fault began.
-pub(super) fn check_holder(plan: &Plan, seen: &Observation, moves: usize, found: &mut Violations) {
+/// The first half of property 7. `moves` counts the takeovers in the time that the fault has `lasted`.
+pub(super) fn check_holder(
+    plan: &Plan,
+    seen: &Observation,
+    moves: usize,
+    lasted: Duration,
+    found: &mut Violations,
+) {
     if !must_keep_holder(plan) {
         return;
     }
-    if moves > 0 || seen.holders.iter().any(|holder| holder != FIRST_HOLDER) {
+    // The proxy completes a handshake also without a backend.
+    let closes_ports =
+        plan.has(&[Fault::PortClosed, Fault::ProgramStops]) && !plan.is_on_backends();
+    let serves_nothing = seen.clients.values().all(|tally| tally.answered() == 0);
+    let is_wrong = if closes_ports && serves_nothing {
+        let rounds = 1 + lasted.as_secs() / TRIAL_BACK_OFF.as_secs();
+        moves > plan.nodes.len() * rounds as usize
+    } else {
+        moves > 0 || seen.holders.iter().any(|holder| holder != FIRST_HOLDER)
+    };
+    if is_wrong {
         found.insert(
             Violation::VipMoves,
             format!("{moves} moves, to {:?}", seen.holders),
@@ -165,7 +187,8 @@ pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Vio
             );
         }
     }
-    if has_silent_server || plan.has(&[Fault::ProgramIsFull, Fault::PortClosed]) {
+    // UDP has no reset.
+    if plan.is_udp() || has_silent_server || plan.has(&[Fault::ProgramIsFull, Fault::PortClosed]) {
         return;
     }
     for (destination, tally) in &seen.clients {
@@ -183,6 +206,14 @@ pub(super) fn check_failover(plan: &Plan, seen: &Observation, found: &mut Violat
     if has_spare_for_fault(plan) && !seen.clients.values().all(is_served) {
         found.insert(Violation::NoFailover, format!("{:?}", seen.clients));
     }
+    for ((node, destination), tally) in &seen.clients_on_nodes {
+        if !plan.is_faulty(node) && is_served(&seen.clients[destination]) && !is_served(tally) {
+            found.insert(
+                Violation::ClientOnNodeFails,
+                format!("{node} to {destination}: {tally:?}"),
+            );
+        }
+    }
 }
 
 /// Whether the fault is on one node, and the other nodes have to serve in its place.
@@ -192,11 +223,8 @@ fn has_spare_for_fault(plan: &Plan) -> bool {
     };
     let loses_primary = plan.setup == Setup::Primary && plan.is_faulty(FIRST_HOLDER);
     let loses_vote = fault.ends_daemon() || fault == Fault::ClusterPortClosed;
-    let loses_majority = loses_vote && plan.has_majority && plan.nodes.len() == 2;
+    let loses_majority = loses_vote && !plan.survives_loss_of_a_node();
     // A full node is not broken, and keeps its VIP.
     let is_full = fault == Fault::ProgramIsFull;
-    // A single holder gives way for its backends only if the VIP tracks the service.
-    let is_untracked =
-        fault == Fault::BackendsUnreachable && plan.track_weight.is_none() && !plan.is_active_all;
-    !(loses_primary || loses_majority || is_full || is_untracked || plan.may_go_unreported())
+    !(loses_primary || loses_majority || is_full || plan.may_go_unreported())
 }

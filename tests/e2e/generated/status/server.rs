@@ -1,16 +1,16 @@
 //! One port of a backend or of a local program, which can hang, fail or be full.
 //!
 //! The server replies with its machine's name: to an HTTP request, and to each [`PING`] of a
-//! connection that stays open.
+//! connection that stays open. It replies to each UDP datagram, too.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr};
 use std::thread::{self, JoinHandle};
 
 use chinthe_lab::Machine;
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::{mpsc, watch};
 
 use super::plan::FIRST_HOLDER;
@@ -27,6 +27,8 @@ pub(super) enum State {
     Fails,
     /// The server accepts nothing, and its queue is full. Its open connections continue.
     Full,
+    /// The port is closed for good. The open connections continue.
+    Closed,
 }
 
 pub(super) struct Server {
@@ -35,19 +37,26 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Listens at all addresses of the machine.
-    pub(super) fn start(machine: &Machine, port: u16) -> io::Result<Self> {
+    /// Listens at an address that the machine need not have. `[::]` includes IPv4.
+    pub(super) fn start(machine: &Machine, address: SocketAddr) -> io::Result<Self> {
         let name = machine.name().to_owned();
         machine.namespace().within(|| {
-            let socket = Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None)?;
-            socket.set_reuse_address(true)?;
-            socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
+            let bind = |kind: Type| {
+                let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
+                socket.set_reuse_address(true)?;
+                // This option applies to both IP versions.
+                socket.set_freebind_v4(true)?;
+                socket.bind(&address.into()).map(|()| socket)
+            };
+            let socket = bind(Type::STREAM)?;
+            let datagrams = bind(Type::DGRAM)?;
             socket.listen(BACKLOG)?;
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_io()
                 .build()?;
             let (orders, receiver) = mpsc::unbounded_channel();
-            let thread = thread::spawn(move || runtime.block_on(accept(socket, name, receiver)));
+            let thread =
+                thread::spawn(move || runtime.block_on(accept(socket, datagrams, name, receiver)));
             Ok(Self { orders, thread })
         })
     }
@@ -65,16 +74,23 @@ impl Server {
 
 async fn accept(
     socket: Socket,
+    datagrams: Socket,
     name: String,
     mut orders: mpsc::UnboundedReceiver<State>,
 ) -> io::Result<()> {
     let listener = TcpListener::from_std(socket.try_clone()?.into())?;
     let port = listener.local_addr()?.port();
     let state = watch::Sender::new(State::Serves);
+    let datagrams = UdpSocket::from_std(datagrams.into())?;
+    let udp_server = tokio::spawn(reply_to_datagrams(
+        datagrams,
+        name.clone(),
+        state.subscribe(),
+    ));
     loop {
-        let is_full = *state.borrow() == State::Full;
+        let accepts = !matches!(*state.borrow(), State::Full | State::Closed);
         tokio::select! {
-            Ok((stream, _)) = listener.accept(), if !is_full => {
+            Ok((stream, _)) = listener.accept(), if accepts => {
                 tokio::spawn(reply(stream, name.clone(), state.subscribe()));
             }
             order = orders.recv() => {
@@ -86,10 +102,22 @@ async fn accept(
                     for _ in 0..2 {
                         tokio::spawn(TcpStream::connect((Ipv4Addr::LOCALHOST, port)));
                     }
+                } else if order == State::Closed {
+                    udp_server.abort();
+                    socket.shutdown(Shutdown::Read)?;
                 } else {
                     socket.listen(BACKLOG)?;
                 }
             }
+        }
+    }
+}
+
+async fn reply_to_datagrams(socket: UdpSocket, name: String, state: watch::Receiver<State>) {
+    while let Ok((_, client)) = socket.recv_from(&mut [0; 64]).await {
+        if *state.borrow() != State::Hangs {
+            // The client may be off.
+            let _ = socket.send_to(name.as_bytes(), client).await;
         }
     }
 }

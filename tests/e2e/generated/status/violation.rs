@@ -1,4 +1,4 @@
-//! The ways in which the nine properties can be violated.
+//! The ways in which the properties can be violated.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +28,14 @@ pub(super) enum Violation {
     NewConnectionHangs,
     NoRecovery,
     NoFailover,
+    ClientOnNodeFails,
+    BystanderMoves,
+    BystanderFails,
+    BystanderBlamed,
+    ReloadFailsSilently,
+    RefusedReloadHasEffect,
+    ReloadOmitsNode,
+    NoWayBack,
 }
 
 impl Violation {
@@ -49,7 +57,12 @@ impl Violation {
             | Self::OpenConnectionHangs
             | Self::NewConnectionHangs => 7,
             Self::NoRecovery => 8,
-            Self::NoFailover => 9,
+            Self::NoFailover | Self::ClientOnNodeFails => 9,
+            Self::BystanderMoves | Self::BystanderFails | Self::BystanderBlamed => 10,
+            Self::ReloadFailsSilently
+            | Self::RefusedReloadHasEffect
+            | Self::ReloadOmitsNode
+            | Self::NoWayBack => 11,
         }
     }
 }

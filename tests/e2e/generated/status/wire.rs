@@ -4,11 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{Client, ClientPlan, Lab, LabError, Machine, Tally, holds_within};
+use chinthe_lab::{
+    Client, ClientPlan, ExchangeFailure, Lab, LabError, Machine, Tally, holds_within,
+};
+use chinthe_wire::any_address;
+use tokio::net::UdpSocket;
 
+use super::bystander;
 use super::plan::Plan;
 use super::server::PING;
 use crate::support::host;
@@ -18,6 +24,8 @@ use crate::support::scene::WAIT_TIMEOUT;
 pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time between two clients, over all destinations.
 const CLIENT_INTERVAL: Duration = Duration::from_millis(50);
+/// The same time for the second VIP, and for each destination of a client on a node.
+const SLOW_INTERVAL: Duration = Duration::from_millis(500);
 /// So many clients in a row show that a destination is served.
 const CLIENTS_IN_A_ROW: usize = 10;
 /// An open connection hangs if a request gets neither a reply nor a reset in this time.
@@ -31,7 +39,9 @@ pub(super) type Results = BTreeMap<SocketAddr, Tally>;
 pub(super) struct Wire {
     started: Instant,
     clients: BTreeMap<SocketAddr, Client>,
-
+    /// The client of the second VIP.
+    pub(super) second: Client,
+    pub(super) on_nodes: BTreeMap<(&'static str, SocketAddr), Client>,
     /// Each open connection with the name of its server.
     connections: Vec<(TcpStream, String)>,
 }
@@ -41,21 +51,39 @@ impl Wire {
         let started = Instant::now();
         let destinations = plan.destinations();
         let interval = CLIENT_INTERVAL * destinations.len() as u32;
+        let machine = lab.machine("client")?;
         let mut clients = BTreeMap::new();
         for &target in &destinations {
-            let client = lab.client(ClientPlan {
-                target,
-                interval,
-                timeout: CLIENT_TIMEOUT,
-            })?;
+            let client = start_client(machine, target, plan.is_udp(), interval)?;
             clients.insert(target, client);
         }
         Ok(Self {
             started,
             clients,
-
+            second: start_client(
+                machine,
+                bystander::address(plan),
+                plan.is_second_udp,
+                SLOW_INTERVAL,
+            )?,
+            on_nodes: BTreeMap::new(),
             connections: Vec::new(),
         })
+    }
+
+    pub(super) fn start_clients_on_nodes(
+        &mut self,
+        lab: &Lab,
+        plan: &Plan,
+    ) -> Result<(), LabError> {
+        for node in plan.running_nodes() {
+            for target in plan.destinations() {
+                let client =
+                    start_client(lab.machine(node)?, target, plan.is_udp(), SLOW_INTERVAL)?;
+                self.on_nodes.insert((node, target), client);
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn open_connections(&mut self, lab: &Lab) -> Result<(), Box<dyn Error>> {
@@ -109,6 +137,33 @@ impl Wire {
     pub(super) fn log(&self, text: &str) {
         println!("=== {:.0?}: {text}", self.started.elapsed());
     }
+}
+
+fn start_client(
+    machine: &Machine,
+    target: SocketAddr,
+    is_udp: bool,
+    interval: Duration,
+) -> Result<Client, LabError> {
+    let plan = ClientPlan {
+        target,
+        interval,
+        timeout: CLIENT_TIMEOUT,
+    };
+    if is_udp {
+        Client::start_with(&machine.namespace(), plan, fetch_by_udp)
+    } else {
+        Client::start(&machine.namespace(), plan)
+    }
+}
+
+async fn fetch_by_udp(target: SocketAddr) -> Result<Arc<str>, ExchangeFailure> {
+    let socket = UdpSocket::bind((any_address(target.ip()), 0)).await?;
+    socket.connect(target).await?;
+    socket.send(PING).await?;
+    let mut reply = [0; 64];
+    let length = socket.recv(&mut reply).await?;
+    Ok(String::from_utf8_lossy(&reply[..length]).into())
 }
 
 /// The nodes that answer ARP or ND for the VIP. The requests cost each node CPU time, so they don't

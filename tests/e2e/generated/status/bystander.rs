@@ -1,0 +1,106 @@
+//! Property 10: a second VIP with a service and a backend of its own, which no fault of the first one
+//! concerns.
+
+use std::net::SocketAddr;
+
+use super::files::{ADVERTISEMENT_INTERVAL, BACKEND_PORT, check_options};
+use super::observation::Observation;
+use super::plan::{Check, Families, Fault, Plan};
+use super::violation::{Violation, Violations};
+use super::wire::is_served;
+
+pub(super) const VIP_NAME: &str = "vi_2";
+const SERVICE_NAME: &str = "intranet";
+/// The machine of the backend, which is the lab's last one.
+pub(super) const BACKEND: &str = "web4";
+pub(super) const BACKEND_NUMBER: usize = 4;
+const PORT: u16 = 9443;
+
+/// Where the clients connect. The IP version is one for which the first service needs no wildcard.
+pub(super) fn address(plan: &Plan) -> SocketAddr {
+    if !plan.setup.is_service() || plan.families == Families::Ipv6 || plan.closes_only_ipv6 {
+        ([192, 168, 56, 70], PORT).into()
+    } else {
+        ([0xfd56, 0, 0, 0, 0, 0, 0, 0x70], PORT).into()
+    }
+}
+
+pub(super) fn configuration(plan: &Plan) -> String {
+    let address = address(plan);
+    let ip = address.ip();
+    let holder = plan.second_holder;
+    let (protocol, check) = if plan.is_second_udp {
+        ("udp", Check::Udp)
+    } else {
+        ("tcp", Check::Tcp)
+    };
+    let check = check_options(check);
+    format!(
+        "[[vip]]
+name = '{VIP_NAME}'
+interface = 'eth1'
+address = '{ip}'
+priority = {{ {holder} = 101 }}
+advertisement_interval = '{ADVERTISEMENT_INTERVAL}'
+track = [{{ service = '{SERVICE_NAME}', weight = 2 }}]
+[[service]]
+name = '{SERVICE_NAME}'
+protocol = '{protocol}'
+listen = ['{address}']
+backend = [{{ name = '{BACKEND}', address = '192.168.56.1{BACKEND_NUMBER}:{BACKEND_PORT}' }}]
+[service.check]
+{check}
+"
+    )
+}
+
+/// `moves` counts the takeovers of the second VIP since the fault began.
+pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut Violations) {
+    let loses_nodes = !plan.is_on_backends()
+        && plan.fault.is_some_and(|(fault, _)| {
+            fault.ends_daemon() || matches!(fault, Fault::Drained | Fault::ClusterPortClosed)
+        });
+    let loses_majority =
+        loses_nodes && plan.has_majority && 2 * plan.faulty.len() >= plan.nodes.len();
+    let loses_holder = loses_majority || loses_nodes && plan.is_faulty(plan.second_holder);
+    if !loses_holder && moves > 0 {
+        found.insert(Violation::BystanderMoves, format!("{moves} moves"));
+    }
+    let has_no_node = loses_majority || loses_nodes && plan.faulty.len() == plan.nodes.len();
+    if !has_no_node && !is_served(&seen.second_clients) {
+        found.insert(
+            Violation::BystanderFails,
+            format!("{:?}", seen.second_clients),
+        );
+    }
+
+    let mut names = vec![BACKEND.to_owned()];
+    // A node that receives no messages knows no holder.
+    if !has_no_node && !plan.has(&[Fault::ClusterPortClosed]) {
+        names.extend([SERVICE_NAME.into(), PORT.to_string()]);
+    }
+    // Otherwise the VIP may really lack a spare.
+    if !loses_nodes && plan.survives_loss_of_a_node() {
+        names.push(VIP_NAME.into());
+    }
+    let mut reports: Vec<_> = seen
+        .alerts
+        .iter()
+        .map(|alert| format!("{alert:?}"))
+        .collect();
+    reports.extend(seen.findings.iter().map(|finding| finding.message.clone()));
+    for status in seen.statuses.values() {
+        reports.push(status.first_line_without_holders());
+        reports.extend(
+            status
+                .problems
+                .iter()
+                .map(|problem| problem.message.clone()),
+        );
+    }
+    for report in reports {
+        if names.iter().any(|name| report.contains(name)) {
+            found.insert(Violation::BystanderBlamed, report);
+        }
+    }
+}
