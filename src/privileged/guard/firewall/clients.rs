@@ -65,9 +65,14 @@ fn table(name: &TableName, vips: &[GuardedVip]) -> Batch {
         batch.add_dynamic_set(&answered, version.connection(), None);
         batch.add_dynamic_set(&served, version.with_port(), None);
 
-        let syn_ack = version
-            .source_and_port(version.packet().only_syn(), 0)
-            .in_set(&ports);
+        // A client on this node proves nothing about the firewall. Its SYN-ACK shows that, and not
+        // its later segments: the ring can bring one back through another interface.
+        let to_remote = version
+            .packet()
+            .only_syn()
+            .load_meta(Meta::OutputInterface, 0)
+            .differs_from(&interface_name("lo"));
+        let syn_ack = version.source_and_port(to_remote, 0).in_set(&ports);
         let reversed = version.source_and_port(
             version.destination_and_port(syn_ack, 0),
             version.next_register() + 1,
@@ -79,10 +84,7 @@ fn table(name: &TableName, vips: &[GuardedVip]) -> Batch {
             .only_tcp()
             .load_tcp_flags()
             .has_none(&[SYN_OR_RST]);
-        let remote = ack
-            .load_meta(Meta::InputInterface, 0)
-            .differs_from(&interface_name("lo"));
-        let completed = version.load_connection(remote).in_set(&answered);
+        let completed = version.load_connection(ack).in_set(&answered);
         batch.add_rule(
             "prerouting",
             &version
