@@ -55,7 +55,7 @@ use crate::support::scene::WAIT_TIMEOUT;
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
-    fixed_seeds: &[71, 138, 251, 273, 281, 367, 413, 1160],
+    fixed_seeds: &[138, 175, 273, 281, 367, 413, 1160, 1379],
     body: the_reports_agree_with_the_wire,
 };
 
