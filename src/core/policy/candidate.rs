@@ -22,7 +22,7 @@ use crate::guard::count_recent;
 use crate::members::{Advertising, Member};
 use crate::model::{
     ADDRESS_OWNER, AdminState, Cause, Fitness, LinkState, Mac, MemberId, Placement, Reason, Stamp,
-    Test, Time, Tracked, VipId, VipSettings, VipState, hash,
+    Test, Time, Tracked, Verdict, VipId, VipSettings, VipState, hash,
 };
 use crate::node::{Context, Sample};
 use crate::services::Service;
@@ -524,7 +524,9 @@ impl Candidate {
             Some(Reason::Recovering)
         } else if awaits_check && !self.tests.ports.is_empty() {
             Some(Reason::PortUnchecked)
-        } else if track.any(|(tracked, _)| node.services.awaits_first_result(*tracked)) {
+        } else if track
+            .any(|(tracked, _)| node.services.result(*tracked).verdict == Verdict::Unknown)
+        {
             Some(Reason::TrackUnchecked)
         } else {
             // A node that starts takes its first result as the verdict, so a former primary database

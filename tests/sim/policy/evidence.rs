@@ -280,7 +280,7 @@ impl<'a> Evidence<'a> {
             let always_fails = |node| of(node).all(|reading| reading == Reading::Fails);
             let may_fail = |node| of(node).any(|reading| reading != Reading::Passes);
             let is_shared = of(challenger).eq(of(holder))
-                && !self.has_brief_outage(*test, holder, moments)
+                && !self.has_brief_change(*test, holder, moments)
                 && of(holder).all(|reading| matches!(reading, Reading::Passes | Reading::Fails));
             let (on_challenger, on_holder) = match certainty {
                 Certainty::Possibly if is_shared => (may_fail(holder), may_fail(holder)),
@@ -295,12 +295,13 @@ impl<'a> Evidence<'a> {
         failures
     }
 
-    /// Whether a fault was so short that another node may have had no run during it.
-    fn has_brief_outage(&self, test: Test, node: usize, moments: &[Moment<'_>]) -> bool {
+    /// Whether a fault or its repair was so short that a node may have had no run during it.
+    fn has_brief_change(&self, test: Test, node: usize, moments: &[Moment<'_>]) -> bool {
         let period = match test {
             Test::Check(check) => self.setup.checks[check].period(),
             Test::Service(_) => self.setup.health_check.period(),
-            Test::Port(_) | Test::Listener(_) | Test::Gateway => return false,
+            Test::Gateway => seconds(1),
+            Test::Port(_) | Test::Listener(_) => return false,
         };
         let passes = |moment: &Moment<'_>| moment.facts.passes(node, test);
         let changes = moments
@@ -310,7 +311,7 @@ impl<'a> Evidence<'a> {
         let changes: Vec<_> = changes.collect();
         changes
             .windows(2)
-            .any(|pair| passes(pair[1]) && pair[1].at < pair[0].at + period)
+            .any(|pair| pair[1].at < pair[0].at + period)
     }
 
     /// Whether a test has lately failed on a node only in a way that no backup can be tested for.
