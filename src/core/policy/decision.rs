@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::candidate::{Candidate, Lead};
+use super::comparison::Failures;
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
@@ -164,13 +165,10 @@ impl<'a> Choice<'a> {
     fn is_worth_trial(&self, other @ (_, member, vip): &Advertising<'_>) -> bool {
         let own = self.own;
         let fails = |test: Test| Streak::of(member, test.id()).is_some_and(Streak::fails);
-        // With its marks this node has one fault for each port. The candidate must have fewer.
-        let theirs = own.compare(member, self.context).theirs;
         let mut ports = own.tests.ports.iter();
         (!vip.is_marked || own.path.has_answered)
             && self.not_ready_reason(other).is_none()
-            && !theirs.has_failed_check
-            && usize::from(theirs.faults) < ports.len()
+            && own.compare(member, self.context).theirs == Failures::default()
             && !ports.all(|port| port.tests().any(fails))
     }
 

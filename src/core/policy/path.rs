@@ -14,7 +14,7 @@ use crate::model::{
     Abilities, Holder, ListenerState, Listeners, PortId, ServiceId, Test, Time, Verdict, VipId,
     VipSettings, wildcard,
 };
-use crate::node::{Context, Sample};
+use crate::node::{Context, Sample, Streak};
 use crate::paths::HoldResult;
 
 /// How long a port of the holder has to fail before that counts. Meanwhile the nodes check each
@@ -153,7 +153,7 @@ impl PathPolicy {
             }
             self.marks = failing;
         } else {
-            self.end_shared_marks(holder, context);
+            self.end_shared_marks(tests, holder, context);
         }
         samples
     }
@@ -207,8 +207,13 @@ impl PathPolicy {
         }
     }
 
-    /// Ends a backup's marks of the ports that fail on the next holder, too.
-    fn end_shared_marks(&mut self, holder: Option<Advertising<'_>>, context: &Context<'_>) {
+    /// Ends a backup's marks of the ports that fail on the next holder, too, although its tests pass.
+    fn end_shared_marks(
+        &mut self,
+        tests: &VipTests,
+        holder: Option<Advertising<'_>>,
+        context: &Context<'_>,
+    ) {
         let Context {
             now, members, node, ..
         } = *context;
@@ -217,11 +222,20 @@ impl PathPolicy {
             let term = vip.term;
             vip.is_marked && self.may_serve(vip.vip, Holder { member, term }, context)
         });
-        let is_shared = |port| {
-            let mut failures = node.paths.failed_checks(members, now);
-            partly_failing.is_some_and(|(id, ..)| failures.any(|failure| failure == (id, port)))
+        let Some((id, member, _)) = partly_failing else {
+            return;
         };
-        self.marks.retain(|port, _| !is_shared(*port));
+        let fails_there = |test: Test| Streak::of(member, test.id()).is_some_and(Streak::fails);
+        for port in tests
+            .ports
+            .iter()
+            .filter(|port| !port.tests().any(fails_there))
+        {
+            let mut failures = node.paths.failed_checks(members, now);
+            if failures.any(|failure| failure == (id, port.id)) {
+                self.marks.remove(&port.id);
+            }
+        }
     }
 
     /// Whether a backup should have a listener at this address of the VIP.

@@ -218,7 +218,15 @@ impl Oracle<'_> {
             .iter()
             .any(|moment| !self.serves(moment, from));
         let is_trial = serves_nothing && !failures.is_replica;
-        let is_voluntary = self.evidence.is_surely_eligible(from, now);
+        // The chosen successor may have just lost its power. An election follows then.
+        let before = self.record.facts_at(at - self.setup.interval * 2);
+        let is_off = |node| {
+            self.evidence.moments[now]
+                .facts
+                .has(node, Condition::PoweredOff)
+        };
+        let has_lost_node = (0..self.setup.nodes).any(|node| before.runs(node) && is_off(node));
+        let is_voluntary = !has_lost_node && self.evidence.is_surely_eligible(from, now);
         let is_escape = failures.only_on_holder().next().is_some();
         let is_return = is_voluntary && !is_trial && !is_escape && !self.is_commanded(now);
         if is_voluntary && !is_trial {
