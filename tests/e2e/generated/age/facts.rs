@@ -113,8 +113,8 @@ fn of_processes(node: &Node) -> Result<Vec<String>, Box<dyn Error>> {
             lines.push(format!("process {role}"));
             for descriptor in fs::read_dir(format!("/proc/{process}/fd"))? {
                 let path = descriptor?.path();
-                // An upgrade passes the daemon's connection to the new launcher as its standard input.
-                if role == "run" && path.ends_with("0") {
+                // An upgrade replaces the standard input and output of the launcher, which logs to neither.
+                if role == "run" && (path.ends_with("0") || path.ends_with("1")) {
                     continue;
                 }
                 let target = fs::read_link(path)?.display().to_string();
