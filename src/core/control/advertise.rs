@@ -13,7 +13,9 @@ use std::time::Duration;
 use crate::event::{Effects, Output};
 use crate::guard::VipOrder;
 use crate::model::timing::HOLD_RENEWAL;
-use crate::model::{Advertisement, Extension, Incarnation, Time, VipState};
+use crate::model::{
+    Advertisement, Extension, Incarnation, ListenerState, Listeners, Time, VipState, wildcard,
+};
 use crate::node::NodeState;
 use crate::vip::VipInstance;
 
@@ -219,13 +221,30 @@ impl Advertiser {
             voters: node.settings.voters.clone().unwrap_or_default(),
             can_vote: node.can_vote,
             extension: Extension {
-                listeners: node.paths.host.listeners.advertised(),
+                listeners: listeners(node, vips),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
             },
         }
     }
+}
+
+/// The states of this node's ports. A holder still reports that a crashed program binds only the VIP.
+/// Otherwise a backup that starts meanwhile would count its own missing listener as a fault.
+fn listeners(node: &NodeState, vips: &[VipInstance]) -> Listeners {
+    let measured = &node.paths.host.listeners;
+    let mut listeners = measured.clone();
+    let held = vips.iter().filter(|vip| vip.is_holding());
+    for &address in held.flat_map(|vip| &vip.candidate.path.bound_to_vip) {
+        if measured.state_at(address) == Some(ListenerState::Missing) {
+            listeners.0.insert(address, ListenerState::Missing);
+            listeners
+                .0
+                .insert(wildcard(address), ListenerState::OnlyAtVip);
+        }
+    }
+    listeners.advertised()
 }
 
 /// Orders the guard to renew the holds. While late grants prevent beacons, it also orders the guard

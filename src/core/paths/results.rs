@@ -236,6 +236,8 @@ impl Paths {
                 known => {
                     self.last_number += 1;
                     let outcome = known.and_then(|entry| entry.outcome);
+                    // The excuse may have ended, and must not look like an open port then.
+                    let outcome = outcome.filter(|outcome| *outcome != Outcome::Full);
                     let mut entry = Entry {
                         number: self.last_number,
                         check,

@@ -78,7 +78,7 @@ pub(crate) struct PathPolicy {
     #[serde(skip)]
     pub(crate) silent_since: Option<Time>,
     /// Where the holder's programs bind only the VIP. A backup may be unable to do that.
-    bound_to_vip: BTreeSet<SocketAddr>,
+    pub(crate) bound_to_vip: BTreeSet<SocketAddr>,
 }
 
 impl PathPolicy {
