@@ -60,6 +60,8 @@ struct Daemon {
     wakes_at: Time,
     /// The number of the next event of each probe. Its other events are cancelled.
     probes: BTreeMap<Probe, u64>,
+    /// The health checks that run now, each with whether the core has requested another run.
+    running: BTreeMap<Probe, bool>,
     paths: BTreeMap<u64, (Check, Option<Outcome>)>,
     reaches_gateway: Option<bool>,
     clients_due_at: Time,
@@ -443,6 +445,7 @@ impl Cluster<'_> {
             incarnation: incarnation(self.now.as_nanos()),
             wakes_at: self.now,
             probes: BTreeMap::new(),
+            running: BTreeMap::new(),
             paths: BTreeMap::new(),
             reaches_gateway: None,
             clients_due_at: self.now,
@@ -494,6 +497,14 @@ impl Cluster<'_> {
             Probe::Backend(backend) => (Condition::BackendLost(backend), self.setup.health_check),
             Probe::Path(number) => return self.start_path_check(node, number),
         };
+        if let Probe::Backend(_) = probe {
+            let running = &mut self.daemon(node).running;
+            let has_to_wait = running.contains_key(&probe);
+            running.insert(probe, has_to_wait);
+            if has_to_wait {
+                return;
+            }
+        }
         let passes = !self.facts.has(node, fault);
         let longest = if passes {
             schedule.pass_time
@@ -545,6 +556,9 @@ impl Cluster<'_> {
                     age,
                 };
                 self.input(node, input);
+                if self.daemon(node).running.remove(&run.probe) == Some(true) {
+                    return self.start_run(node, run.probe);
+                }
                 self.setup.health_check.interval
             }
             Probe::Path(number) => return self.end_path_check(node, number, run),
