@@ -252,6 +252,21 @@ impl PathPolicy {
         !self.marks.is_empty()
     }
 
+    /// The marked addresses at which no program listens.
+    pub(crate) fn marked_listeners(&self, tests: &VipTests) -> Vec<SocketAddr> {
+        let is_missing = |port: &&Port| {
+            self.marks
+                .get(&port.id)
+                .is_some_and(|state| state.lacks_listener)
+        };
+        tests
+            .ports
+            .iter()
+            .filter(is_missing)
+            .map(|port| port.address)
+            .collect()
+    }
+
     /// How many ports have a mark that none of this node's failed tests explains.
     pub(super) fn count_hidden_faults(&self, tests: &VipTests, context: &Context<'_>) -> u8 {
         let ports = tests.ports.iter();

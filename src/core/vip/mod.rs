@@ -12,7 +12,7 @@ mod ring;
 #[cfg(test)]
 mod tests;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -667,6 +667,15 @@ impl VipInstance {
     /// a repair since. False while it holds the VIP.
     pub fn is_marked(&self) -> bool {
         self.state() != VipState::Active && self.candidate.path.is_marked()
+    }
+
+    /// The addresses whose program this node lacked at the end of its last hold, and still lacks. Empty
+    /// with `notify`, which may stop the program of a backup.
+    pub fn lost_listeners(&self) -> Vec<SocketAddr> {
+        if self.has_notify() || !self.is_marked() {
+            return Vec::new();
+        }
+        self.candidate.path.marked_listeners(&self.candidate.tests)
     }
 
     /// Whether this node is in hold-down: it isn't eligible for a while, because it could not keep

@@ -249,7 +249,10 @@ impl Paths {
             }
             // A closed port is reported by the node that checks it. Backends and checks have
             // problems of their own.
-            let own = vip.own_failures().iter().filter_map(|test| match *test {
+            let lost = vip.lost_listeners().into_iter().map(Test::Listener);
+            let unproven = lost.filter(|test| !vip.own_failures().contains(test));
+            let tests = vip.own_failures().iter().copied().chain(unproven);
+            let own = tests.filter_map(|test| match test {
                 Test::Gateway(id) if id == vip.id() => Some(PathFault::Gateway { vip: name() }),
                 Test::DefaultRoute(ip) if vip.addresses().contains(&ip) => {
                     Some(PathFault::DefaultRoute { vip: name() })
