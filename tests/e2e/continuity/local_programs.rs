@@ -530,7 +530,12 @@ fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restar
     let [_on_all, on_vip, _on_ipv6] = cluster.listeners.remove(0);
     drop(on_vip);
     cluster.await_holder("ha2")?;
-    await_listed(&cluster.lab, "ha2", "path_fails", &["`5001/tcp` on `ha1`"])?;
+    await_listed(
+        &cluster.lab,
+        "ha2",
+        "path_fails",
+        &["no program on `ha1`", ":5001"],
+    )?;
     await_problem(&cluster.lab, "ha2", "no_spare", &["without `ha2`"])?;
     let _on_vip = cluster
         .lab

@@ -16,7 +16,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
-    test_fn!(a_lower_priority_hands_over_and_the_old_one_takes_back).long(),
+    test_fn!(a_new_priority_moves_the_vip_when_both_nodes_have_the_file).long(),
     test_fn!(backends_come_go_and_change_their_share_while_clients_ask),
     test_fn!(an_open_connection_outlives_the_removal_of_its_backend).long(),
     test_fn!(a_file_with_a_mistake_changes_nothing_and_is_reported),
@@ -91,7 +91,7 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
     Ok(())
 }
 
-fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> Outcome {
+fn a_new_priority_moves_the_vip_when_both_nodes_have_the_file(sandbox: Sandbox) -> Outcome {
     let scene = scene::start(sandbox)?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
@@ -99,19 +99,19 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
     let original = file(ha1)?;
     let lower = with(&original, "ha1 = 101", "ha1 = 90");
     let before = digest(ha1)?;
-    let lowered = |lab: &chinthe_lab::Lab| {
-        let said = change(lab.node("ha1")?, &lower).map_err(|error| LabError::Answer {
-            node: "ha1".into(),
-            problem: error.to_string(),
-        })?;
-        assert!(
-            said.starts_with("reloaded: vi_1: priority (config "),
-            "{said}"
-        );
-        Ok(())
+    let reload_ha2 = |text: &str| {
+        change(ha2, text)
+            .map(drop)
+            .map_err(|error| LabError::Answer {
+                node: "ha2".into(),
+                problem: error.to_string(),
+            })
     };
-    let (began, _) = scene.moves_to("ha2", lowered)?;
-    scene.assert_only_in_flight_failed(began);
+    let said = change(ha1, &lower)?;
+    assert!(
+        said.starts_with("reloaded: vi_1: priority (config "),
+        "{said}"
+    );
     let now = digest(ha1)?;
     assert_ne!(before, now);
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 92);
@@ -121,21 +121,18 @@ fn a_lower_priority_hands_over_and_the_old_one_takes_back(sandbox: Sandbox) -> O
             ha2.status()
                 .is_ok_and(|status| status["members"].to_string().contains(&now))
         })?;
+    assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"));
+    let (began, _) = scene.moves_to("ha2", |_| reload_ha2(&lower))?;
+    scene.assert_only_in_flight_failed(began);
     // Health views of a member with another configuration are ignored. With the same one they count
     // again.
-    change(ha2, &with(&file(ha2)?, "ha1 = 101", "ha1 = 90"))?;
     scene
         .lab
         .wait_for("ha1 to know what ha2 sees", WAIT_TIMEOUT, || {
             backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
         })?;
-    scene.moves_to("ha1", |lab| {
-        change(lab.node("ha1")?, &original).map_err(|error| LabError::Answer {
-            node: "ha1".into(),
-            problem: error.to_string(),
-        })?;
-        Ok(())
-    })?;
+    change(ha1, &original)?;
+    scene.moves_to("ha1", |_| reload_ha2(&original))?;
     assert_eq!(digest(ha1)?, before);
     scene.assert_one_answerer();
     Ok(())
@@ -405,7 +402,7 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
     let other = with(
         &original,
         "name = \"old\"\ncommand = [\"true\"]",
-        "name = \"new\"\ncommand = [\"false\"]",
+        "name = \"new\"\ncommand = ['test', '-e', '/run/chinthe/well']",
     );
     let other = with(
         &other,
@@ -418,10 +415,14 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
         "{said}"
     );
     assert_eq!(up("old")?, None);
+    let ha2 = scene.node("ha2")?;
+    fs::write(ha2.machine().run_directory().join("well"), "")?;
+    change(ha2, &other)?;
     // 103 - 10 is less than 102, the priority of the other node.
     scene.await_holder("ha2", WAIT_TIMEOUT)?;
     assert_eq!(up("new")?, Some(0.0));
     change(ha1, &original)?;
+    change(ha2, &original)?;
     scene.await_home()?;
     assert_eq!(up("new")?, None);
     scene.assert_one_answerer();

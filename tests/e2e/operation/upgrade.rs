@@ -318,7 +318,9 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
             ha1.daemon().ok() == Some(daemon)
         })?;
 
-    change(ha1, &format!("{original}[admin]\nnode_port = 7782\n"))?;
+    for node in scene.lab.nodes() {
+        change(node, &format!("{original}[admin]\nnode_port = 7782\n"))?;
+    }
     kill_process(ha1.launcher()?, Signal::USR2)?;
     let is_new = |process: Pid| {
         fs::read_link(format!("/proc/{process}/exe")).is_ok_and(|program| program == next)
