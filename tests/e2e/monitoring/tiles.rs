@@ -116,6 +116,12 @@ fn the_slowest_takeover_is_one_of_the_range_shown() -> Outcome {
 fn a_service_is_down_if_only_its_holder_has_no_backend(sandbox: Sandbox) -> Outcome {
     let stage = Stage::start(sandbox)?;
     let (lab, ha1) = (&stage.lab, stage.lab.node("ha1")?);
+    // Otherwise the VIPs would move to a node that has backends.
+    for name in ["ha2", "ha3"] {
+        ha1.command()
+            .args(["drain", "--node", name, "--force"])
+            .succeed()?;
+    }
     drop_packets(ha1.machine(), "output", "tcp dport 81")?;
     for service in ["app", "db"] {
         let problem = format!(

@@ -259,6 +259,7 @@ fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandb
         .and_then(|_| nft(ha1.machine(), &["add", "table", "inet", "chinthe"]))?;
     ha1.start()?;
     await_removal()?;
+    change(scene.node("ha2")?, &file(ha1)?)?;
     Ok(scene.await_home()?)
 }
 
