@@ -110,6 +110,7 @@ impl Pair {
             counters: Counters::default(),
         };
         pair.set_link(LinkState::Up);
+        pair.handle(Input::Gateway { vip, answers: None });
         pair.handle(Input::Listening {
             service: service_id("myweb"),
             listening: true,
@@ -427,6 +428,7 @@ fn a_delayed_hand_back_is_a_note_if_the_node_would_get_the_vip() {
             term,
         });
         vip.effective_priority = 104;
+        vip.fitness.preempts = true;
         pair.run_for(3);
     }
     assert_eq!(

@@ -381,7 +381,7 @@ fn a_scrape_in_the_middle_of_a_move_has_no_outage() {
 fn every_series_exists_from_the_start_at_zero() {
     let scrape = scrape(&metrics(), &status());
     for (name, series) in [
-        ("chinthe_vip_transitions_total", 2 * 28),
+        ("chinthe_vip_transitions_total", 2 * 33),
         ("chinthe_vip_conflicts_total", 2 * 2),
         ("chinthe_vip_announcements_total", 2 * 2),
         ("chinthe_failover_duration_seconds_count", 2 * 5),
