@@ -617,6 +617,9 @@ impl<'a> Cluster<'a> {
 
     /// The checks `status`, `arp` and `served`.
     fn check_service(&self, clients: &BTreeMap<SocketAddr, Client>) -> Outcome {
+        for node in self.lab.nodes() {
+            start_local_program(self.lab, node)?;
+        }
         eventually("status", || {
             for node in self.lab.nodes() {
                 node.command().arg("status").succeed()?;
