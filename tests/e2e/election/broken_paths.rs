@@ -3,7 +3,7 @@
 //! | check | limit with `CHINTHE_STRICT=1` |
 //! |---|---|
 //! | while clients get no answer, `chinthe status` exits with 3 on all nodes | from 5 s after the fault |
-//! | after a fault of the holder alone, they get answers again | 5 s |
+//! | after a fault of the holder alone, they get answers again, unless it shows only at the VIP and leaves some ports working | 5 s |
 //! | after the repair, `chinthe status` exits with 0 on all nodes | 10 s |
 //!
 //! A fault that shows only on a holder can't be seen to end after the hand-over. Then the repair
@@ -37,6 +37,9 @@ const LARGEST_TABLE: u32 = 262_144;
 const FROM_VIPS: &str = "192.168.56.64/28";
 const BACKENDS: &str = "192.168.56.8/29";
 
+/// The fault that no check of a node's own address shows.
+const SEEN_ONLY_AT_VIP: &str = "no route from the VIPs";
+
 type Effect = fn(&Machine) -> Outcome;
 
 /// A fault: its name, where it can be, its beginning and its end.
@@ -45,7 +48,7 @@ const FAULTS: &[(&str, &[Place], Effect, Effect)] = &[
     ("drop at input", NODES, |machine| drop_packets(machine, "input", "tcp dport 80-83"), accept_packets),
     ("drop at forward", NODES, |machine| drop_packets(machine, "forward", ""), accept_packets),
     ("drop at output", NODES, |machine| drop_packets(machine, "output", "tcp sport 80-83"), accept_packets),
-    ("no route from the VIPs", NODES, |machine| ip(machine, &["rule", "add", "from", FROM_VIPS, "blackhole"]),
+    (SEEN_ONLY_AT_VIP, NODES, |machine| ip(machine, &["rule", "add", "from", FROM_VIPS, "blackhole"]),
         |machine| ip(machine, &["rule", "delete", "from", FROM_VIPS, "blackhole"])),
     ("no route to the backends", NODES, |machine| ip(machine, &["route", "add", "blackhole", BACKENDS]),
         |machine| ip(machine, &["route", "delete", "blackhole", BACKENDS])),
@@ -113,8 +116,13 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Out
                 .is_some_and(|all| all.iter().all(is_note))
         })
     };
+    // A VIP that serves anything isn't moved on a guess. The kernel still forwards with this fault.
+    let may_stay = || {
+        let serves_some = clients.iter().any(|client| client.answered_since(began));
+        place != Place::Holder || name == SEEN_ONLY_AT_VIP && serves_some
+    };
     let is_noticed =
-        || are_served() || place != Place::Holder && !lab.nodes().iter().any(|node| is_well(&node));
+        || are_served() || may_stay() && !lab.nodes().iter().any(|node| is_well(&node));
     if !holds_within(NOTICE_LIMIT * factor, is_noticed) {
         let well: Vec<&str> = lab.nodes().iter().filter(is_well).map(Node::name).collect();
         let explanation = lab.nodes()[0].command().args(["explain", "v1"]).succeed()?;
