@@ -292,6 +292,9 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     let daemon = ha1.daemon()?;
     let original = file(ha1)?;
     assert!(run(ha1, &["upgrade", "--if-new"])?.starts_with("reloaded: no changes"));
+    // The failback at the end needs equal files.
+    let changed = format!("{original}[admin]\nnode_port = 7782\n");
+    change(scene.node("ha2")?, &changed)?;
     for broken in ["/bin/false", "/nonexistent", "/etc/passwd"] {
         install(broken)?;
         let error = run(ha1, &["upgrade", "--if-new"]).expect_err("it is no daemon");
@@ -318,9 +321,7 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
             ha1.daemon().ok() == Some(daemon)
         })?;
 
-    for node in scene.lab.nodes() {
-        change(node, &format!("{original}[admin]\nnode_port = 7782\n"))?;
-    }
+    change(ha1, &changed)?;
     kill_process(ha1.launcher()?, Signal::USR2)?;
     let is_new = |process: Pid| {
         fs::read_link(format!("/proc/{process}/exe")).is_ok_and(|program| program == next)
