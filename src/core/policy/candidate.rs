@@ -734,7 +734,7 @@ impl Candidate {
         let changes_with_time = [
             self.candidacy.eligible && self.contributions(context).any(is_unmet),
             self.disadvantage.awaits_proof,
-            self.is_unsteady(context),
+            self.neighbours.is_unsteady(),
             !self.neighbours.is_stable(),
             self.fitness.not_ready.is_some(),
             self.path.fails_since.is_some(),
@@ -745,7 +745,11 @@ impl Candidate {
     /// When [`update`](Self::update) or the holder's decision is due even if nothing happens.
     pub(crate) fn deadline(&self, context: &Context<'_>) -> Option<Time> {
         let now = context.now;
+        let steady_at = self
+            .link_returned_at
+            .map(|at| at + self.time_to_notice(context));
         let times = [
+            steady_at.filter(|at| now < *at),
             self.hold_down_at(now).map(|(until, _)| until),
             self.path.due_at(&self.tests).filter(|at| now < *at),
             self.back_off.deadline(),
