@@ -137,7 +137,8 @@ impl VipTests {
         &'a self,
         context: &Context<'a>,
     ) -> impl Iterator<Item = (TestId, Test)> + use<'a> {
-        let advertised = context.node.results.advertised().iter();
-        advertised.filter_map(|id| Some((*id, *self.faults.get(id)?)))
+        let advertised = context.node.results.advertised();
+        let own = self.faults.iter().map(|(id, test)| (*id, *test));
+        own.filter(move |(id, _)| advertised.binary_search(id).is_ok())
     }
 }
