@@ -9,7 +9,7 @@
 //!   the table's chain runs before conntrack and the usual chains.
 //! * Local users need `CAP_NET_RAW` for such a packet. A route can lead another machine's IP packet
 //!   through the loopback interface, but not one to the loopback address.
-//! * The packet can//! * The packet can still be lost, for example if the loopback interface has no IPv6. So the sender
+//! * The packet can still be lost, for example if the loopback interface has no IPv6. So the sender
 //!   reads the set afterwards, and uses a transaction if the update is missing.
 
 use std::collections::BTreeSet;
