@@ -164,13 +164,15 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     );
 
     // A drained node can't replace a holder that fails the check.
-    ha1.command().args(["drain", "--node", "ha2"]).succeed()?;
+    // The command runs on `ha2`: it is ineligible already, so `ha1` couldn't tell when it has the drain.
+    let ha2 = scene.node("ha2")?;
+    ha2.command().args(["drain", "--node", "ha2"]).succeed()?;
     assert_has(
         &reload_all(lab, &only_on("192.168.56.22"), 1)?,
         "error: on `ha1`: the node can't hold `vi_1`",
     );
     reload_all(lab, DEFAULT_CONFIG, 0)?;
-    ha1.command().args(["ready", "--node", "ha2"]).succeed()?;
+    ha2.command().args(["ready", "--node", "ha2"]).succeed()?;
     scene.await_home()?;
     assert_has(
         &reload_all(lab, &only_on("192.168.56.22"), 0)?,
