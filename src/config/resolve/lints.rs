@@ -231,17 +231,6 @@ fn lint_vip(vip: &Vip, section: &Section, config: &Config, findings: &mut Findin
         );
         findings.lint(&section.span, message, hint);
     }
-    if vip.track.is_empty() && !config.services.is_empty() {
-        let message = format!(
-            "vip {} tracks no service: it stays on a node that can't serve",
-            shown(&vip.name)
-        );
-        let hint = format!(
-            "for example `track = [{{ service = \"{}\", weight = 2 }}]`",
-            config.services[0].name
-        );
-        findings.lint(&section.span, message, hint);
-    }
     if vip
         .priority
         .nodes
