@@ -74,10 +74,13 @@ impl BackOff {
     }
 
     /// When a member may be tried again that has failed the path checks, or hasn't taken the VIP.
-    pub(super) fn next_trial(&self, member: MemberId, is_marked: bool) -> Time {
+    ///
+    /// `round` is how long the trials of the other nodes take. The back-off follows that time, so
+    /// that a program which needs more than the grace can start on the last node.
+    pub(super) fn next_trial(&self, member: MemberId, is_marked: bool, round: Duration) -> Time {
         self.losses.get(&member).map_or(Time::ZERO, |losses| {
             let delay = if is_marked {
-                self.delay(member).max(FIRST_DELAY)
+                round + self.delay(member).max(FIRST_DELAY)
             } else {
                 doubled(FIRST_RETRY, losses.offers)
             };

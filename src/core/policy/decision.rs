@@ -143,8 +143,9 @@ impl<'a> Choice<'a> {
             return None;
         }
         let now = self.context.now;
+        let round = own.path.grace(&own.tests) * self.alive().count() as u32;
         let next_trial =
-            |(id, _, vip): &Advertising<'_>| own.back_off.next_trial(*id, vip.is_marked);
+            |(id, _, vip): &Advertising<'_>| own.back_off.next_trial(*id, vip.is_marked, round);
         let due = self
             .alive()
             .filter(|other| now >= next_trial(other) && self.is_worth_trial(other));

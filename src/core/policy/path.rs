@@ -297,7 +297,8 @@ impl PathPolicy {
         self.bound_to_vip.retain(exists);
     }
 
-    fn grace(&self, tests: &VipTests) -> Duration {
+    /// How long the ports of this holder have to fail before that counts.
+    pub(super) fn grace(&self, tests: &VipTests) -> Duration {
         match (tests.moves_externally, self.has_passed) {
             (false, _) => GRACE,
             (true, true) => GRACE_WITH_NOTIFY,
