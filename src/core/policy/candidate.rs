@@ -628,7 +628,7 @@ impl Candidate {
         now < self.ordered_until && self.moved_to.is_none_or(|destination| destination == id)
     }
 
-    /// Whether a candidate gets the VIP regardless of its file and of delays.
+    /// Whether a candidate gets the VIP without a delay.
     fn has_precedence(&self, (id, _, vip): &Advertising<'_>, now: Time) -> bool {
         self.is_ordered_to(*id, now) || vip.effective_priority == ADDRESS_OWNER
     }
@@ -639,8 +639,12 @@ impl Candidate {
         other @ (_, member, vip): &Advertising<'_>,
         context: &Context<'_>,
     ) -> bool {
-        vip.fitness.preempts
-            && (context.node.has_same_file(member) || self.has_precedence(other, context.now))
+        // The end of a move names no node, so it doesn't excuse another file.
+        let may_differ = match self.moved_to {
+            Some(_) => self.has_precedence(other, context.now),
+            None => vip.effective_priority == ADDRESS_OWNER,
+        };
+        vip.fitness.preempts && (may_differ || context.node.has_same_file(member))
     }
 
     /// Until when and why the return to a candidate still waits, if it does.
