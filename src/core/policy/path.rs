@@ -103,6 +103,11 @@ impl PathPolicy {
         };
         let grace = term.map_or(GRACE, |_| self.grace(tests));
         let is_due = self.fails_since.is_some_and(|since| now >= since + grace);
+        // Advertisements list only the first failed checks, perhaps none of this VIP.
+        let is_listed = |port: &Port| paths.fails_without_clients(port.id);
+        let fails_unlisted = self
+            .silent_since
+            .is_some_and(|_| !tests.ports.iter().any(is_listed));
         let mut samples = Vec::new();
         let mut failing = BTreeMap::new();
         let mut is_blind = false;
@@ -124,8 +129,7 @@ impl PathPolicy {
             if port.own_id.is_none() {
                 continue;
             }
-            let fails_at_vip =
-                is_due && (self.silent_since.is_some() || paths.fails_without_clients(port.id));
+            let fails_at_vip = is_due && (fails_unlisted || is_listed(port));
             let is_shared = state.is_closed && !is_open_elsewhere(port, vip, context);
             if fails_at_vip {
                 failing.insert(port.id, state);
