@@ -220,7 +220,17 @@ impl<'a> Evidence<'a> {
         let is_measurable = match test {
             Test::Port(port) => {
                 let is_full = (0..setup.nodes).any(|any| facts.has(any, Condition::Full(port)));
-                setup.firewall == Firewall::Everything && facts.has_one_file() && !is_full
+                // A port that is closed at all own addresses shows only through the VIP, and there a
+                // missing listener hides it.
+                let is_open = |other| {
+                    self.eligibility(facts, other) == Some(true) && facts.passes(other, test)
+                };
+                let is_visible =
+                    facts.passes(node, Test::Listener(port)) || (0..setup.nodes).any(is_open);
+                setup.firewall == Firewall::Everything
+                    && facts.has_one_file()
+                    && !is_full
+                    && is_visible
             }
             Test::Listener(port) => {
                 setup.ports[port].server == Server::Program && !setup.has_notify(&self.group.vips)

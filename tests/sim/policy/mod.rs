@@ -12,6 +12,7 @@
 
 mod cluster;
 mod evidence;
+mod examples;
 mod facts;
 mod oracle;
 mod setup;
@@ -51,6 +52,13 @@ fn run(seed: u64) -> Option<(String, String)> {
         .collect();
     let summary = format!("seed {seed} at {at:?}: {finding}");
     Some((summary, format!("{setup}{timeline}{}", record.facts_at(at))))
+}
+
+#[test]
+fn the_seeds_of_earlier_findings_pass() {
+    for seed in [466, 1904, 2103] {
+        assert_eq!(run(seed), None);
+    }
 }
 
 #[test]
