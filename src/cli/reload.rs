@@ -7,7 +7,8 @@ use super::admin_target;
 use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
-use chinthe_config::{self as config, Config, ErrorReport, Failure};
+use chinthe_config::{self as config, ErrorReport, Failure};
+use chinthe_node::trial::{Forecast, judge};
 use chinthe_report::admin::{self, ReloadScope, Reloaded};
 use chinthe_report::status::{APPLY_COMMAND, Status};
 
@@ -23,6 +24,10 @@ pub(super) fn run(
     let before = is_local
         .then(|| admin::fetch_status(&target).ok())
         .flatten();
+    let firewall = before.and_then(|(_, status)| FirewallTrial::run(&node.target.config, &status));
+    if let Some(firewall) = &firewall {
+        firewall.judge(force)?;
+    }
     let scope = if cluster {
         ReloadScope::Cluster { without, force }
     } else {
@@ -30,33 +35,59 @@ pub(super) fn run(
     };
     let reloaded = admin::reload(&target, token.as_deref(), &scope)?;
     print(&summary(&reloaded))?;
-    match before {
-        Some((_, before)) => print(&firewall_findings(&node.target.config, &reloaded, &before)),
-        None => Ok(()),
-    }
+    firewall.map_or(Ok(()), |firewall| firewall.report(&reloaded))
 }
 
-/// What `doctor` finds for the ports and backends that a reload has added.
-fn firewall_findings(file: &Path, reloaded: &Reloaded, before: &Status) -> String {
-    // The daemon may have read another file.
-    let is_in_use =
-        |config: &Config| config::hex(&config::digest(config)).starts_with(&reloaded.config);
-    let config = config::load(file)
-        .ok()
-        .map(|(config, _)| config)
-        .filter(is_in_use);
-    let findings = config.and_then(|config| doctor::examine_additions(file, config, before).ok());
-    let mut text: String = findings
-        .iter()
-        .flatten()
-        .map(|finding| format!("{finding}\n"))
-        .collect();
-    if !text.is_empty() && !reloaded.others.is_empty() {
-        text.push_str(
-            "note: this is about this host; run `sudo chinthe doctor` on the other nodes, too\n",
-        );
+/// The part of a file's trial that needs root: what this host's firewall does to the additions.
+struct FirewallTrial {
+    node: String,
+    digest: String,
+    /// The findings of `doctor`, as lines.
+    findings: String,
+    forecast: Forecast,
+}
+
+impl FirewallTrial {
+    /// `None` if the file can't be used. The daemon then reports why.
+    fn run(file: &Path, before: &Status) -> Option<Self> {
+        let (config, _) = config::load(file).ok()?;
+        let additions = doctor::examine_additions(file, config.clone(), before).ok()?;
+        let mut forecast = Forecast::default();
+        forecast.add_blocked_services(&config, &additions.blocked);
+        let lines = additions
+            .findings
+            .iter()
+            .map(|finding| format!("{finding}\n"));
+        Some(Self {
+            node: before.node.clone(),
+            digest: config::hex(&config::digest(&config)),
+            findings: lines.collect(),
+            forecast,
+        })
     }
-    text
+
+    /// Prints the findings and fails if clients that are served now would be dropped.
+    fn judge(&self, force: bool) -> Result<(), ErrorReport> {
+        if let Err(refusal) = judge(&[(&self.node, &self.forecast)], force) {
+            print(&self.findings)?;
+            return Err(refusal);
+        }
+        Ok(())
+    }
+
+    fn report(&self, reloaded: &Reloaded) -> Result<(), ErrorReport> {
+        // The daemon may have read another file.
+        if self.findings.is_empty() || !self.digest.starts_with(&reloaded.config) {
+            return Ok(());
+        }
+        print(&self.findings)?;
+        if !reloaded.others.is_empty() {
+            print(
+                "note: this is about this host; run `sudo chinthe doctor` on the other nodes, too\n",
+            )?;
+        }
+        Ok(())
+    }
 }
 
 pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorReport> {

@@ -84,6 +84,16 @@ pub(super) fn obstacles<'a>(ruleset: &'a Ruleset, request: &Packet<'a>) -> Vec<O
     obstacles
 }
 
+/// Whether there are packets, and the ruleset certainly stops the connection of each one.
+pub(super) fn drops_all(ruleset: &Ruleset, packets: &[Packet<'_>]) -> bool {
+    let is_dropped = |packet| {
+        obstacles(ruleset, packet)
+            .iter()
+            .any(|one| one.answer == Answer::No)
+    };
+    !packets.is_empty() && packets.iter().all(is_dropped)
+}
+
 /// The packets of a connection that the kernel passes to a chain. Of a forwarded connection, only the
 /// forward chains are judged.
 pub(super) fn packets_at<'a>(name: &str, chain: &Chain, request: &Packet<'a>) -> Vec<Packet<'a>> {

@@ -5,7 +5,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use super::admission::{Obstacle, Walk, obstacles};
+use super::admission::{Obstacle, Walk, drops_all, obstacles};
 use super::packet::Answer;
 use super::ruleset::{Position, Ruleset, run};
 use super::sources::{self, Limit};
@@ -51,14 +51,7 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
     let mut findings = Vec::new();
     let mut is_obstructed = false;
     for service in services {
-        // The check of the backends reports the names that don't resolve.
-        let addresses: Vec<_> = service
-            .backends
-            .iter()
-            .flat_map(backends::addresses)
-            .flatten()
-            .collect();
-        let paths = sources::paths(case, ruleset, service, &addresses);
+        let paths = paths_of(case, service);
         findings.extend(sources::check(ruleset, &service.name, &paths));
         for (name, obstruction) in obstructions(ruleset, &paths) {
             is_obstructed = true;
@@ -94,6 +87,22 @@ pub(super) fn check_firewall(case: &Case, services: &[&Service]) -> Vec<Finding>
         ));
     }
     findings
+}
+
+/// Whether the forward chains certainly drop each client of a service.
+pub(super) fn drops_all_clients(case: &Case, service: &Service) -> bool {
+    let requests: Vec<_> = paths_of(case, service)
+        .iter()
+        .map(|path| path.request)
+        .collect();
+    drops_all(case.ruleset(), &requests)
+}
+
+fn paths_of<'a>(case: &'a Case, service: &Service) -> Vec<sources::Path<'a>> {
+    // The check of the backends reports the names that don't resolve.
+    let resolved = service.backends.iter().flat_map(backends::addresses);
+    let addresses: Vec<_> = resolved.flatten().collect();
+    sources::paths(case, case.ruleset(), service, &addresses)
 }
 
 /// The packets that one forward chain drops or may drop, and their backends.

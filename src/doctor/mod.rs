@@ -52,6 +52,7 @@ use std::thread;
 
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
+use chinthe_core::ServiceId;
 use chinthe_node::trial::{self, Baseline};
 use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status};
@@ -351,13 +352,20 @@ pub(crate) fn has_systemd_unit() -> bool {
     Unit::read().is_some()
 }
 
-/// The errors, warnings and notes about this host's firewall, for the ports and the forwarded
-/// backends that `config` has and the status from `before` a reload has not.
+/// What this host's firewall does to the ports and forwarded backends that a file adds.
+pub(crate) struct Additions {
+    /// The errors, warnings and notes.
+    pub(crate) findings: Vec<Finding>,
+    /// The services that are served now, and whose clients the firewall would certainly drop.
+    pub(crate) blocked: Vec<ServiceId>,
+}
+
+/// Examines the firewall for what `config` has, and the status from `before` a reload has not.
 pub(crate) fn examine_additions(
     file: &Path,
     config: Config,
     before: &Status,
-) -> Result<Vec<Finding>, Failure> {
+) -> Result<Additions, Failure> {
     let case = Case::new(file, config, Some(&before.node))?;
     let is_added = |service: &&config::Service| {
         let known = before
@@ -383,7 +391,23 @@ pub(crate) fn examine_additions(
     let mut findings = forwarding::check_firewall(&case, &forwarded);
     findings.extend(firewall::check_additions(&case, before));
     findings.retain(|finding| finding.level >= Level::Note);
-    Ok(findings)
+    let is_blocked = |service: &&config::Service| {
+        let served = before
+            .services
+            .iter()
+            .find(|known| known.name == service.name && known.up);
+        served.is_some_and(|served| match service.forward {
+            config::Forward::Kernel => {
+                is_added(service) && forwarding::drops_all_clients(&case, service)
+            }
+            config::Forward::Proxy => {
+                served.is_forwarded && firewall::drops_all_clients(&case, service)
+            }
+        })
+    };
+    let blocked = case.config.services.iter().filter(is_blocked);
+    let blocked = blocked.map(|service| service.id).collect();
+    Ok(Additions { findings, blocked })
 }
 
 /// Gives each item its own thread, because most checks wait for the network. The results are in the

@@ -194,8 +194,11 @@ impl Agent {
             };
             tried.forecast = doctor::as_daemon(&self.path, &config, || trial.forecast(&baseline))?;
             let (_, status) = admin::fetch_status(server)?;
-            let findings = doctor::examine_additions(&self.path, config, &status)?;
-            tried.findings = findings.iter().map(ToString::to_string).collect();
+            let additions = doctor::examine_additions(&self.path, config.clone(), &status)?;
+            tried
+                .forecast
+                .add_blocked_services(&config, &additions.blocked);
+            tried.findings = additions.findings.iter().map(ToString::to_string).collect();
         }
         Ok(tried)
     }

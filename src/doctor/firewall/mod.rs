@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use self::commands::{FrontEnds, Tool, list_ports};
-use super::admission::{Obstacle, obstacles};
+use super::admission::{Obstacle, drops_all, obstacles};
 use super::packet::{Answer, Packet, Source};
 use super::ruleset::Ruleset;
 use super::{Case, Finding, Level, commands_hint};
-use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind};
+use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::paths::addresses_at;
 use chinthe_report::status::Status;
 use chinthe_wire::{any_address, beacon, tunnel};
@@ -67,6 +67,14 @@ pub(super) fn check_additions(case: &Case, before: &Status) -> Vec<Finding> {
         return Vec::new();
     }
     judge(case.ruleset(), &FrontEnds::find(), &added)
+}
+
+/// Whether the input chains certainly drop each client of a proxied service.
+pub(super) fn drops_all_clients(case: &Case, service: &Service) -> bool {
+    let packets_to =
+        |listener: &SocketAddr| client_packets(case, service.transport.as_str(), *listener);
+    let packets: Vec<_> = service.listen.iter().flat_map(packets_to).collect();
+    drops_all(case.ruleset(), &packets)
 }
 
 /// Whether the firewall admits the connections that begin with these packets. A host without a

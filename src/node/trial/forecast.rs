@@ -100,6 +100,44 @@ pub(super) fn predict(
     }
 }
 
+impl Forecast {
+    /// Adds that the host's firewall would drop all clients of these services of `config`. The caller
+    /// finds that out, because a daemon may not read the rules.
+    pub fn add_blocked_services(&mut self, config: &Config, blocked: &[ServiceId]) {
+        let mut outlooks: Vec<char> = self.outlooks.chars().collect();
+        outlooks.resize(
+            config.services.len() + config.vips.len(),
+            char::from(Outlook::Idle as u8),
+        );
+        for service in config
+            .services
+            .iter()
+            .filter(|service| blocked.contains(&service.id))
+        {
+            let subject = config
+                .services
+                .iter()
+                .filter(|other| other.id < service.id)
+                .count();
+            if self.outlook(subject) != Some(Outlook::Breaks) {
+                outlooks[subject] = char::from(Outlook::Loses as u8);
+            }
+            let failure = Failure::new(
+                format!(
+                    "with the new file, the firewall drops all clients of `{}`",
+                    service.name
+                ),
+                "first admit them, with the commands above",
+            );
+            self.findings.push(Finding {
+                subject: Some(subject),
+                failure,
+            });
+        }
+        self.outlooks = outlooks.into_iter().collect();
+    }
+}
+
 fn sum_up(
     service: &Service,
     running: &BTreeMap<BackendId, RunningBackend>,

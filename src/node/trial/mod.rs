@@ -6,6 +6,7 @@
 //! | the file alone | `chinthe_config::load` | `check`, and all below |
 //! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
 //! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::forecast`] | reload, `apply`, `doctor` |
+//! | the firewall, which only root can read | [`Forecast::add_blocked_services`] | the commands `reload` and `apply` |
 //!
 //! A reload runs the trial in the daemon. `doctor` and `apply` run it in their own process, because
 //! their file needn't be the daemon's. They get the [`Baseline`] from the daemon.

@@ -15,6 +15,7 @@ use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor).long(),
     test_fn!(a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklist).long(),
+    test_fn!(a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients).long(),
     test_fn!(doctor_names_a_blocked_ping_and_blocked_outgoing_multicast).long(),
     test_fn!(the_command_that_opens_a_port_keeps_a_blocklist),
     test_fn!(a_backup_that_would_drop_forwarded_clients_is_a_problem)
@@ -154,6 +155,39 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
             shell(ha1, &command)?;
             assert_eq!(finding(ha1)?.0, "ok", "{rules}\n{command}");
         }
+    }
+    Ok(())
+}
+
+fn a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients(
+    sandbox: Sandbox,
+) -> Outcome {
+    let proxied = alone().replace("'kernel'", "'proxy'");
+    let lab = scene::default_cluster(sandbox)
+        .nodes(1)
+        .config(ConfigSource::Text(proxied.clone()))
+        .start()?;
+    let ha1 = lab.node("ha1")?;
+    let reload = |options: &[&str], status| {
+        ha1.command()
+            .args(["reload", "--config"])
+            .arg(ha1.config())
+            .args(options)
+            .exit_with(&[status])
+    };
+    let closed_forward = chain("drop", "ct state established accept");
+    let closed_input =
+        "nft delete table inet host; nft insert rule inet firewall input tcp dport 80 drop";
+    for (file, rules) in [(alone(), closed_forward.as_str()), (proxied, closed_input)] {
+        lab.wait_for("a holder", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
+        shell(ha1, rules)?;
+        fs::write(ha1.config(), file)?;
+        let printed = reload(&[], 1)?;
+        for words in ["the firewall drops all clients of `myweb`", "sudo nft "] {
+            assert!(printed.contains(words), "{printed}");
+        }
+        let printed = reload(&["--force"], 0)?;
+        assert!(printed.contains("myweb: forward"), "{printed}");
     }
     Ok(())
 }
