@@ -32,6 +32,8 @@ pub struct Baseline {
     pub(super) missing_ports: Ports,
     pub(super) services: Vec<RunningService>,
     pub(super) backends: Vec<(BackendId, RunningBackend)>,
+    /// The backends that an operator has taken out of service, with their configured addresses.
+    pub(super) drained: Vec<(BackendId, String)>,
     /// The verdict of each `[[check]]`, and the number in its file.
     pub(super) checks: Vec<(CheckId, Verdict, Option<i16>)>,
     pub(super) vips: Vec<RunningVip>,
@@ -77,6 +79,7 @@ impl Baseline {
         let config = &node.config;
         let name = &node.identity.name;
         let mut backends = Vec::new();
+        let mut drained_ids = BTreeSet::new();
         for service in core.services() {
             for backend in service.backends() {
                 let state = RunningBackend {
@@ -86,9 +89,17 @@ impl Baseline {
                     weight: Some(backend.weight())
                         .filter(|weight| *weight != backend.settings().weight),
                 };
+                if !state.is_ready {
+                    drained_ids.insert(backend.id());
+                }
                 backends.push((backend.id(), state));
             }
         }
+        let configured = config.services.iter().flat_map(|service| &service.backends);
+        let drained = configured.filter(|backend| drained_ids.contains(&backend.id));
+        let drained = drained
+            .map(|backend| (backend.id, backend.address.to_string()))
+            .collect();
         let services = config.services.iter().map(|service| RunningService {
             id: service.id,
             transport: service.transport,
@@ -130,6 +141,7 @@ impl Baseline {
             missing_ports,
             services: services.collect(),
             backends,
+            drained,
             checks: checks.collect(),
             vips: vips.collect(),
             member_macs: advertised.map(|vip| vip.mac).collect(),

@@ -420,6 +420,7 @@ impl Prediction<'_> {
                 )));
             }
         }
+        warnings.extend(self.ended_drains());
         let kept_vips = self
             .baseline
             .vips
@@ -453,6 +454,32 @@ impl Prediction<'_> {
                     old.transport.as_str()
                 );
                 warnings.push(Failure::new(message, LISTEN_HINT));
+            }
+        }
+        warnings
+    }
+
+    /// The warnings for drained backends that get another name, because an override ends with its name.
+    fn ended_drains(&self) -> Vec<Failure> {
+        let services = &self.config.services;
+        let old_ids: BTreeSet<_> = self.baseline.backends.iter().map(|(id, _)| *id).collect();
+        let all = services.iter().flat_map(|service| &service.backends);
+        let new_ids: BTreeSet<_> = all.map(|backend| backend.id).collect();
+        let mut ended = Vec::from_iter(&self.baseline.drained);
+        ended.retain(|(id, _)| !new_ids.contains(id));
+        let mut warnings = Vec::new();
+        for service in services {
+            for backend in &service.backends {
+                let was_drained = ended
+                    .iter()
+                    .any(|(_, address)| *address == backend.address.to_string());
+                if was_drained && !old_ids.contains(&backend.id) {
+                    let name = format!("{}/{}", service.name, backend.name);
+                    warnings.push(Failure::new(
+                        format!("{} is out of service now, and gets clients again under its new name `{name}`", backend.address),
+                        format!("to keep it out, run `chinthe maint {name}` after the change"),
+                    ));
+                }
             }
         }
         warnings

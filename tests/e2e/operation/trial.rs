@@ -180,6 +180,12 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     );
     scene.await_holder("ha2", WAIT_TIMEOUT)?;
 
+    ha2.command().args(["maint", "myweb/web1"]).succeed()?;
+    assert_has(
+        &reload_all(lab, &with(DEFAULT_CONFIG, "\"web1\"", "\"first\""), 0)?,
+        "gets clients again under its new name `myweb/first`",
+    );
+
     let (without_backends, _) = DEFAULT_CONFIG
         .split_once("[[service.backend]]")
         .ok_or("no backend")?;
