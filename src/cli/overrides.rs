@@ -71,7 +71,7 @@ fn warn_of_last_backend(status: &Status, name: &str) {
 
 pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
     set_state(AdminState::Ready, &arguments.state, false)?;
-    let Some(name) = arguments.state.backend.as_ref().filter(|_| arguments.wait) else {
+    let (Some(name), true) = (&arguments.state.backend, arguments.wait) else {
         return Ok(());
     };
     let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;

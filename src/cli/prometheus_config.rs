@@ -155,12 +155,13 @@ fn job_name(cluster: &str, before: &str) -> Result<String, Failure> {
     let free = ["chinthe".to_owned(), format!("chinthe-{cluster}")]
         .into_iter()
         .find(|name| !jobs.contains(&&**name));
-    free.filter(|_| !before.contains(&heading(cluster))).ok_or_else(|| {
-        Failure::new(
+    match free {
+        Some(free) if !before.contains(&heading(cluster)) => Ok(free),
+        _ => Err(Failure::new(
             format!("the file has a job for the cluster `{cluster}` already"),
             "remove that job with its comment first; two clusters need different names in `cluster.name`",
-        )
-    })
+        )),
+    }
 }
 
 /// The hosts of `cluster.nodes`, or of the seeds if no node is named. Each is followed by `port`.

@@ -299,7 +299,9 @@ fn check_interfaces(case: &Case) -> Vec<Finding> {
         };
         let default =
             default_interface(&routes).filter(|default| default != name && !is_rerouted(default));
-        if let Some(default) = default.filter(|_| ipv4("rp_filter") == Some(1)) {
+        if let Some(default) = default
+            && ipv4("rp_filter") == Some(1)
+        {
             findings.push(Finding::warning(
                 format!("`{name}` drops clients of other networks: replies to them leave by `{default}`, and rp_filter is 1"),
                 format!(

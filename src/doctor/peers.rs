@@ -193,7 +193,7 @@ impl Peer {
         let reject = if has_own_name {
             Some(Reject::Own)
         } else {
-            self.rejected.filter(|_| !self.answers)
+            if self.answers { None } else { self.rejected }
         };
         let ip = address.ip().to_string();
         let peer = status::Peer {

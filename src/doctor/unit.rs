@@ -66,7 +66,9 @@ impl Unit {
         for line in lines.join("\n").replace("\\\n", " ").lines() {
             if line.starts_with('[') {
                 is_service = line == "[Service]";
-            } else if let Some((name, value)) = line.split_once('=').filter(|_| is_service) {
+            } else if let Some((name, value)) = line.split_once('=')
+                && is_service
+            {
                 let values = settings.entry(name.trim().to_owned()).or_default();
                 match value.trim() {
                     "" => values.clear(),

@@ -23,19 +23,17 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         .vips
         .iter()
         .find(|vip| vip.announce == Announce::Route);
-    findings.extend(
-        routed
-            .filter(|_| !["bird", "bgpd"].into_iter().any(is_running))
-            .map(|vip| {
-                Finding::warning(
-                    format!(
-                        "neither BIRD nor FRR runs, so perhaps no router learns the route to `{}`",
-                        vip.name
-                    ),
-                    "start one of them with a file of `config/bgp`",
-                )
-            }),
-    );
+    if let Some(vip) = routed
+        && !["bird", "bgpd"].into_iter().any(is_running)
+    {
+        findings.push(Finding::warning(
+            format!(
+                "neither BIRD nor FRR runs, so perhaps no router learns the route to `{}`",
+                vip.name
+            ),
+            "start one of them with a file of `config/bgp`",
+        ));
+    }
     findings
 }
 

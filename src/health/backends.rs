@@ -227,7 +227,11 @@ impl AddressCheck {
         let mut has_failed = false;
         loop {
             let started_at = Instant::now();
-            let drain_status = self.target.check.drain_status.filter(|_| !self.is_down());
+            let drain_status = if self.is_down() {
+                None
+            } else {
+                self.target.check.drain_status
+            };
             // In a box, so that a task that waits for its interval is small.
             let outcome = Box::pin(self.run(drain_status)).await;
             if let Ok(passed) = outcome

@@ -234,9 +234,11 @@ fn take_line<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 fn number(digits: &[u8], radix: u32) -> Option<usize> {
     let digits = str::from_utf8(digits).ok()?.trim();
-    usize::from_str_radix(digits, radix)
-        .ok()
-        .filter(|_| !digits.starts_with('+'))
+    if digits.starts_with('+') {
+        None
+    } else {
+        usize::from_str_radix(digits, radix).ok()
+    }
 }
 
 #[cfg(test)]

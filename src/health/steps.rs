@@ -109,10 +109,8 @@ impl Rules<'_> {
         } else {
             None
         };
-        if let Some(part) = answer
-            .as_ref()
-            .and_then(|answer| answer.malformed)
-            .filter(|_| self.session.check.is_strict)
+        if let Some(part) = answer.as_ref().and_then(|answer| answer.malformed)
+            && self.session.check.is_strict
         {
             return Poll::Ready(Err(CheckFailure::Answer(format!(
                 "HTTP with a malformed {part}"

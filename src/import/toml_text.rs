@@ -89,7 +89,11 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         (!node.preempt).then_some(Value::Boolean(false))
     });
     common_or_per_node(out, "preempt_delay", vip, |node| {
-        node.preempt_delay.filter(|_| node.preempt).map(Value::from)
+        if node.preempt {
+            node.preempt_delay.map(Value::from)
+        } else {
+            None
+        }
     });
     if let Some(group) = &first.group {
         out.value("group", group);

@@ -602,12 +602,14 @@ fn guard_vips(config: &Config, interfaces: Vec<String>, node: &Identity) -> Vec<
         .map(|(vip, interface)| GuardVip {
             id: vip.id,
             addresses: vip.ips().collect(),
-            subnets: vip
-                .addresses
-                .iter()
-                .filter_map(VipAddress::subnet)
-                .filter(|_| vip.announce == Announce::Arp)
-                .collect(),
+            subnets: match vip.announce {
+                Announce::Arp => vip
+                    .addresses
+                    .iter()
+                    .filter_map(VipAddress::subnet)
+                    .collect(),
+                Announce::Route => Vec::new(),
+            },
             is_owner: vip.priority.on(&node.name) == Some(&ADDRESS_OWNER),
             interface,
             is_routed: vip.announce == Announce::Route,

@@ -94,7 +94,11 @@ impl Advertisement {
         let (interval, password) = match kind {
             0x21 => (
                 Duration::from_secs(low.into()),
-                rest.first_chunk().copied().filter(|_| high == 1),
+                if high == 1 {
+                    rest.first_chunk().copied()
+                } else {
+                    None
+                },
             ),
             0x31 => (
                 Duration::from_millis(10) * u16::from_be_bytes([high & 15, low]).into(),

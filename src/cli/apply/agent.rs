@@ -165,9 +165,11 @@ impl Agent {
         if let Some(text) = running_text {
             self.previous_text = text;
         }
-        let mut previous = parse(&self.previous_text)
-            .ok()
-            .filter(|_| is_previous_known);
+        let mut previous = if is_previous_known {
+            parse(&self.previous_text).ok()
+        } else {
+            None
+        };
         let mut config = self.config.clone();
         // A node that was never heard is known only by its entry in `seeds`.
         let is_name = baseline.is_some() || config.cluster.nodes.contains_key(name);

@@ -271,10 +271,10 @@ impl Reader<'_, '_> {
         let mut elsewhere = SETTINGS
             .iter()
             .filter(|setting| setting.key() == key.get_ref());
-        let only_table = elsewhere
-            .next()
-            .filter(|_| elsewhere.next().is_none())
-            .map(|setting| setting.table());
+        let only_table = match (elsewhere.next(), elsewhere.next()) {
+            (Some(setting), None) => Some(setting.table()),
+            _ => None,
+        };
         let hint = match (did_you_mean(key.get_ref(), known()), only_table) {
             (Some(meant), _) => format!("did you mean `{meant}`?"),
             (None, Some("")) => {

@@ -276,7 +276,13 @@ fn own_address(config: &Config, name: &str, seeds: &[IpAddr], host: &impl Host) 
                 .flat_map(|vip| neighbours(*vip))
                 .find_map(source_towards)
         })
-        .or_else(|| source_towards(OTHER_NETWORK.into()).filter(|_| can_start_anyway))
+        .or_else(|| {
+            if can_start_anyway {
+                source_towards(OTHER_NETWORK.into())
+            } else {
+                None
+            }
+        })
         .or_else(|| (is_alone || can_start_anyway).then_some(Ipv4Addr::LOCALHOST.into()))
 }
 

@@ -34,9 +34,11 @@ impl Check {
         let CheckKind::Server(server) = &self.kind else {
             return None;
         };
-        server
-            .port
-            .filter(|_| server.address.is_none_or(|ip| ip.is_loopback()))
+        if server.address.is_none_or(|ip| ip.is_loopback()) {
+            server.port
+        } else {
+            None
+        }
     }
 }
 

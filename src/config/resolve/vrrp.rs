@@ -58,9 +58,11 @@ pub(super) fn vrrp(vip: &Section, findings: &mut Findings<'_>) -> Option<Vrrp> {
             "round it, as keepalived does",
         );
     }
-    let password = section
-        .get(key::VIP_VRRP_AUTH_PASS)
-        .filter(|_| version == 2);
+    let password = if version == 2 {
+        section.get(key::VIP_VRRP_AUTH_PASS)
+    } else {
+        None
+    };
     let password = password
         .map(|text| std::array::from_fn(|at| text.as_bytes().get(at).copied().unwrap_or(0)));
     let interface = section.get(key::VIP_VRRP_INTERFACE);

@@ -144,7 +144,9 @@ impl Advertiser {
     ) -> bool {
         let closes_at = self.fence_without_beacon.take();
         let is_allowed = may_beacon(node, vips, now) && closes_at.is_none_or(|at| now < at);
-        if let Some(closes_at) = closes_at.filter(|_| !is_allowed) {
+        if let Some(closes_at) = closes_at
+            && !is_allowed
+        {
             node.fence_closes_at = node.fence_closes_at.min(closes_at);
             self.is_beacon_due = true;
         }

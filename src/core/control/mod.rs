@@ -311,11 +311,14 @@ impl Core {
             Input::GuardRuns(runs) => {
                 node.guard_runs = runs;
                 effects.advertise_now = true;
-                for vip in self.vips.iter_mut().filter(|_| runs) {
-                    vip.resets.repeat();
-                    // The repeated order makes a new guard renew hidden addresses at once.
-                    if vip.is_hidden() {
-                        effects.push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
+                if runs {
+                    for vip in &mut self.vips {
+                        vip.resets.repeat();
+                        // The repeated order makes a new guard renew hidden addresses at once.
+                        if vip.is_hidden() {
+                            effects
+                                .push(Output::Order(vip.id(), VipOrder::Release { drain: true }));
+                        }
                     }
                 }
             }
@@ -739,7 +742,7 @@ impl Core {
             self.effects.publish_change();
             self.agenda.wake(index, now);
         }
-        let new_hold_end = vip.hold_until().filter(|_| !was_holding);
+        let new_hold_end = if was_holding { None } else { vip.hold_until() };
         for output in vip.outputs.drain(..) {
             // Send a member only one query, even if several VIPs ask for it: one reply has the
             // state of all VIPs.

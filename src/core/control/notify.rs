@@ -207,10 +207,10 @@ impl Runs {
         let id = vip.id();
         let state = vip.state();
         let first_results_at = core.is_ready().then_some(now + FIRST_RESULTS);
-        self.fault_at = self
-            .fault_at
-            .filter(|_| state == VipState::Initialize)
-            .map(|at| at.min(first_results_at.unwrap_or(at)));
+        self.fault_at = match (state, self.fault_at) {
+            (VipState::Initialize, Some(at)) => Some(at.min(first_results_at.unwrap_or(at))),
+            _ => None,
+        };
         let term = core.members().highest_term(id);
         if vip.is_holding() && term > self.term {
             self.term = term;

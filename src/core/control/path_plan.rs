@@ -267,8 +267,11 @@ impl Planner<'_> {
                         // This node still has the VIP's address, so the check has to leave through
                         // the ring. That can't work for a forwarded service: this node's own DNAT
                         // rules would send the check to a backend.
-                        self.own_source(address, vip.settings().is_routed)
-                            .filter(|_| is_old_holder && !settings.is_forwarded)
+                        if is_old_holder && !settings.is_forwarded {
+                            self.own_source(address, vip.settings().is_routed)
+                        } else {
+                            None
+                        }
                     };
                     let Some(source) = source else { continue };
                     if !settings.is_forwarded || can_forward(holder.member, service, &backends) {
@@ -305,9 +308,10 @@ impl Planner<'_> {
             vip.candidate.ineligibility,
             None | Some(Cause::Drain | Cause::Ineligible)
         );
-        let id = vip
-            .holder(self.context)
-            .filter(|_| is_working && node.is_ready())?;
+        if !is_working || !node.is_ready() {
+            return None;
+        }
+        let id = vip.holder(self.context)?;
         let holder = members.get(id).filter(|holder| {
             holder.is_responsive(now) && self.context.node.has_same_file(holder)
         })?;
@@ -394,7 +398,10 @@ impl Planner<'_> {
         // network, and it would blame the next node.
         let is_checked = (vip.settings().is_all_active || vip.settings().is_routed)
             && !vip.misses_spread_packets();
-        let next = vip.ring().next.filter(|_| is_checked)?;
+        if !is_checked {
+            return None;
+        }
+        let next = vip.ring().next?;
         let mut candidates = self
             .context
             .members
@@ -466,7 +473,7 @@ impl Planner<'_> {
         let address = |member: &Member| member.advertisement().extension.other_address;
         let is_comparable = self.host.other_address.is_some()
             && self.eligible().all(|(_, member)| address(member).is_some());
-        address(member).filter(|_| is_comparable)
+        if is_comparable { address(member) } else { None }
     }
 
     /// The members that are eligible for a VIP.
@@ -561,10 +568,10 @@ fn forwarded_backends(
     service: Option<&Service>,
     settings: &PathCheckSettings,
 ) -> BTreeSet<SocketAddr> {
-    let backends = service
-        .filter(|_| settings.is_forwarded)
-        .into_iter()
-        .flat_map(Service::backends);
+    if !settings.is_forwarded {
+        return BTreeSet::new();
+    }
+    let backends = service.into_iter().flat_map(Service::backends);
     let weighted = backends.filter(|backend| backend.weight() > 0);
     weighted
         .flat_map(Backend::targets)

@@ -113,10 +113,12 @@ impl Core {
         node.services = state.services;
         // A node that the new configuration makes a witness inherits no VIP. Its guard then removes
         // all addresses.
-        for vip in self.vips.iter_mut().filter(|_| !node.settings.witness) {
-            match state.vips.remove(&vip.id()) {
-                Some(saved) => vip.restore(saved, now),
-                None => vip.election = Election::after_term(state.removed_term),
+        if !node.settings.witness {
+            for vip in &mut self.vips {
+                match state.vips.remove(&vip.id()) {
+                    Some(saved) => vip.restore(saved, now),
+                    None => vip.election = Election::after_term(state.removed_term),
+                }
             }
         }
         let removed_terms = state.vips.values().map(SavedVip::term);

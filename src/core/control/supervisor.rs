@@ -279,7 +279,9 @@ impl Supervisor {
         now: Time,
     ) -> Option<SupervisorAction> {
         self.is_outdated |= std::mem::take(&mut core.needs_new_guard);
-        if let Some(quorum) = core.node.quorum.as_mut().filter(|_| self.is_at_rest()) {
+        if self.is_at_rest()
+            && let Some(quorum) = &mut core.node.quorum
+        {
             // The running guard has the current configuration, so it has removed the addresses that
             // a reload has dropped. Their votes can be given back.
             quorum.return_retired_votes();

@@ -572,7 +572,7 @@ impl Election {
         let is_present = holders.any(|(id, member, _)| {
             Some(id) == self.last_holder && member.is_present(situation.now)
         });
-        self.last_holder.filter(|_| is_present)
+        if is_present { self.last_holder } else { None }
     }
 
     /// The beginning and the end of this node's hold. `None` without one, or while it is being

@@ -81,8 +81,8 @@ impl Situation<'_> {
     /// A node that has the votes of a majority doesn't wait. The sender of a claim may never
     /// receive this node, and would then never withdraw.
     pub(super) fn waits_for_claims_until(&self, counts: impl Fn(Rank) -> bool) -> Option<Time> {
-        self.claimed_until(counts)
-            .filter(|_| self.granted_until() <= Some(self.now))
+        let until = self.claimed_until(counts)?;
+        (self.granted_until() <= Some(self.now)).then_some(until)
     }
 
     /// Whether this node refuses a claiming member its vote, because a node of higher rank claims

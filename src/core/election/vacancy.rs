@@ -210,16 +210,22 @@ impl Vacancy {
     /// resignation, and while its kernel answers: then its daemon hangs, and queries would only
     /// fill its socket.
     pub(super) fn member_to_query(&self) -> Option<MemberId> {
-        self.last_holder
-            .filter(|_| !self.follows_resignation() && !self.has_new_reply)
+        if self.follows_resignation() || self.has_new_reply {
+            None
+        } else {
+            self.last_holder
+        }
     }
 
     /// The destination of the next probe: the machine that has last answered, or else the silent
     /// holder. The last probes are broadcasts.
     pub(super) fn target(&self, situation: &Situation<'_>) -> ProbeTarget {
         let mac = self.responder.or_else(|| {
-            self.mac_of_last_holder(situation)
-                .filter(|_| !self.follows_resignation())
+            if self.follows_resignation() {
+                None
+            } else {
+                self.mac_of_last_holder(situation)
+            }
         });
         ProbeTarget {
             mac,
@@ -291,10 +297,11 @@ impl Vacancy {
     /// A machine that answers for longer may be forging, so it counts only if it answers ICMP, too
     /// (`by_ip`).
     fn restart(&mut self, by_ip: bool, situation: &Situation<'_>) -> bool {
-        let since = self
-            .unproven_since
-            .filter(|_| !by_ip)
-            .unwrap_or(situation.now);
+        let since = if by_ip {
+            situation.now
+        } else {
+            self.unproven_since.unwrap_or(situation.now)
+        };
         self.unproven_since = Some(since);
         let counts = situation.now.since(since) < situation.timing.longest_lease();
         if counts {

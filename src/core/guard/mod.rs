@@ -502,11 +502,10 @@ impl Guard {
     pub fn next_deadline(&self) -> Option<Time> {
         let holds = self.vips.iter().filter_map(|vip| vip.hold.as_ref());
         let deadlines = holds.map(|hold| hold.until().min(hold.announcements.next_at()));
-        let routes = self
-            .vips
-            .iter()
-            .filter(|_| self.renewal.is_none())
-            .filter_map(|vip| vip.routed_until);
+        let routes = match self.renewal {
+            Some(_) => None,
+            None => self.vips.iter().filter_map(|vip| vip.routed_until).min(),
+        };
         deadlines
             .chain(routes)
             .chain(self.renewal.is_none().then_some(self.renewal_due))
@@ -537,7 +536,12 @@ impl Guard {
                     term,
                     opens_fence,
                 } => {
-                    match vip.hold.as_mut().filter(|_| !released.contains_key(&at)) {
+                    let hold = if released.contains_key(&at) {
+                        None
+                    } else {
+                        vip.hold.as_mut()
+                    };
+                    match hold {
                         Some(hold) if now < hold.until() => {
                             if (opens_fence || hold.may_be_closed) && !extended.contains(&at) {
                                 extended.push(at);
@@ -600,17 +604,22 @@ impl Guard {
                 }
             }
         }
-        self.steps
-            .extend((!released.is_empty()).then_some(PlannedStep::Release(released)));
-        self.steps
-            .extend((!extended.is_empty()).then_some(PlannedStep::ExtendFence(extended)));
-        self.steps
-            .extend((!new.is_empty()).then_some(PlannedStep::Start(new)));
+        if !released.is_empty() {
+            self.steps.push_back(PlannedStep::Release(released));
+        }
+        if !extended.is_empty() {
+            self.steps.push_back(PlannedStep::ExtendFence(extended));
+        }
+        if !new.is_empty() {
+            self.steps.push_back(PlannedStep::Start(new));
+        }
         // After a split brain, this node's next announcement brings the other holder's clients
         // here. Without the ring's rules the kernel would reset their connections. So install the
         // rules now: a renewal would do so, too, but doesn't wait for the kernel.
-        self.steps
-            .extend(has_new_ring.then_some(PlannedStep::Act(GuardAction::UpdateRingRules)));
+        if has_new_ring {
+            self.steps
+                .push_back(PlannedStep::Act(GuardAction::UpdateRingRules));
+        }
         // Resets come last, because they can leave only from an address that the kernel has.
         self.steps.extend(resets.into_iter().map(PlannedStep::Act));
     }
@@ -1086,14 +1095,13 @@ impl Guard {
             self.actions
                 .push_back(GuardAction::Resign(resignations.clone()));
         }
-        for pause in RESIGNATION_PAUSES
-            .into_iter()
-            .filter(|_| reason == RemovalReason::DaemonEnded)
-        {
-            self.actions.extend([
-                GuardAction::Pause(pause),
-                GuardAction::Resign(resignations.clone()),
-            ]);
+        if reason == RemovalReason::DaemonEnded {
+            for pause in RESIGNATION_PAUSES {
+                self.actions.extend([
+                    GuardAction::Pause(pause),
+                    GuardAction::Resign(resignations.clone()),
+                ]);
+            }
         }
     }
 

@@ -142,11 +142,13 @@ impl ReachabilityWatch {
             // after that.
             is_any_unclear |=
                 network.gateways.is_none() || requests.iter().any(|(_, mac)| mac.is_none());
-            for vip in own().filter(|_| network.gateways.is_some()) {
-                let answers = interface.reaches_gateway(&vip.addresses, now);
-                self.reported_gateways.insert(vip.id, answers);
-                if reported_gateways.get(&vip.id) != Some(&answers) {
-                    actions.push(report(vip, VipReport::Gateway(answers)));
+            if network.gateways.is_some() {
+                for vip in own() {
+                    let answers = interface.reaches_gateway(&vip.addresses, now);
+                    self.reported_gateways.insert(vip.id, answers);
+                    if reported_gateways.get(&vip.id) != Some(&answers) {
+                        actions.push(report(vip, VipReport::Gateway(answers)));
+                    }
                 }
             }
             if (1..=SILENT_ROUNDS).contains(&interface.silent) {
@@ -366,7 +368,10 @@ impl Reachability {
         self.known
             .iter()
             .filter(move |neighbour| is_silent || Some(neighbour.address) == chosen)
-            .map(move |neighbour| (neighbour.address, neighbour.mac.filter(|_| !by_broadcast)))
+            .map(move |neighbour| {
+                let mac = if by_broadcast { None } else { neighbour.mac };
+                (neighbour.address, mac)
+            })
     }
 
     /// Whether the guard does not know yet if any machine answers.

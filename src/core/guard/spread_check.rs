@@ -45,7 +45,8 @@ impl SpreadCheck {
         }
         self.rounds = self.rounds.saturating_add(1);
         let is_known = reached == Reached::ByAll || self.misses >= MISSES;
-        let verdict = Some(reached).filter(|_| is_known && self.reported != Some(reached));
+        let is_new = is_known && self.reported != Some(reached);
+        let verdict = is_new.then_some(reached);
         self.reported = verdict.or(self.reported);
         verdict
     }

@@ -104,8 +104,9 @@ struct VipSummary {
 impl VipSummary {
     fn add(&mut self, position: usize, vip: &VipAdvertisement) {
         self.highest_term = self.highest_term.max(vip.term);
-        self.active
-            .extend((vip.state == VipState::Active).then_some(position));
+        if vip.state == VipState::Active {
+            self.active.push(position);
+        }
         self.has_answered |= vip.has_answered;
         self.has_ring |= vip.in_ring;
         self.has_neighbour |= vip.neighbour.is_some();
@@ -499,9 +500,10 @@ impl Members {
         let ends = self.advertising(vip).filter_map(|(_, member, advertised)| {
             let Holder { member: id, term } = advertised.reported_holder?;
             let interval = self.get(id).unwrap_or(member).advertisement.interval;
-            let seen_at = member
-                .last_receipt_from(id)
-                .filter(|_| id != me && !self.has_resigned(id, vip, term))?;
+            let seen_at = member.last_receipt_from(id)?;
+            if id == me || self.has_resigned(id, vip, term) {
+                return None;
+            }
             Some(seen_at + suspect_after(interval))
         });
         ends.max()

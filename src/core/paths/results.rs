@@ -1,6 +1,6 @@
 //! The results of this node's path checks, and what it advertises because of them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -82,7 +82,10 @@ impl Entry {
     }
 
     fn counted_outcome(&self) -> Option<Outcome> {
-        self.blocked.filter(|_| self.fails()).or(self.outcome)
+        match (self.outcome, self.blocked) {
+            (Some(Outcome::Fails(_)), Some(blocked)) => Some(blocked),
+            (outcome, _) => outcome,
+        }
     }
 }
 
@@ -344,7 +347,10 @@ impl Paths {
     /// The checks whose results say something about other nodes. There are none while this node's
     /// conntrack table is full, because its own kernel drops the checks then.
     fn valid_entries(&self) -> impl Iterator<Item = (&Path, &Entry)> {
-        self.entries.iter().filter(|_| !self.host.is_table_full)
+        if self.host.is_table_full {
+            return btree_map::Iter::default();
+        }
+        self.entries.iter()
     }
 
     fn find(&self) -> Findings {
@@ -407,7 +413,9 @@ impl Paths {
             let (result, outcomes) = holds.entry(leader).or_insert((empty, Vec::new()));
             result.has_open_port |= entry.outcome == Some(Outcome::Works);
             result.may_serve |= entry.counted_outcome().is_some_and(Outcome::is_working);
-            incomplete.extend(entry.outcome.is_none().then_some(leader));
+            if entry.outcome.is_none() {
+                incomplete.insert(leader);
+            }
             let outcome = entry
                 .counted_outcome()
                 .filter(|outcome| *outcome != Outcome::Full);

@@ -98,18 +98,17 @@ impl Neighbours {
                 .iter()
                 .any(|(_, peer)| peer.advertised_at() > *at)
         });
-        let lost_at = self.lost_at.filter(|_| is_missing);
+        let lost_at = if is_missing { self.lost_at } else { None };
         self.is_cut_off =
             lost_at.is_some_and(|at| context.node.readiness.has_lost_peers_around(at));
         self.debounce
             .update(of_others.is_some(), NEIGHBOURS_DELAY, now);
         let is_new = std::mem::replace(&mut self.tried_neighbour, of_others) != of_others;
-        of_others
-            .filter(|_| is_new)
-            .map(|address| Output::TryNeighbour {
-                vip: vip.id,
-                address,
-            })
+        let address = of_others?;
+        is_new.then_some(Output::TryNeighbour {
+            vip: vip.id,
+            address,
+        })
     }
 
     /// When [`update`](Self::update) is due even if nothing happens.

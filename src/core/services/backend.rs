@@ -474,7 +474,11 @@ impl Backend {
     /// Why the backend is down. `None` if it isn't.
     pub fn failure(&self) -> Option<&CheckFailure> {
         let first = self.endpoints.iter().find_map(Endpoint::failure);
-        first.filter(|_| self.verdict() == Verdict::Down)
+        if self.verdict() == Verdict::Down {
+            first
+        } else {
+            None
+        }
     }
 
     /// The addresses that are down while the backend is up, each with the reason.
@@ -485,7 +489,10 @@ impl Backend {
     pub fn failed_addresses(&self) -> impl Iterator<Item = (SocketAddr, &CheckFailure)> {
         let is_up = self.verdict() == Verdict::Up;
         self.endpoints.iter().filter_map(move |endpoint| {
-            let failure = endpoint.failure().filter(|_| is_up)?;
+            if !is_up {
+                return None;
+            }
+            let failure = endpoint.failure()?;
             let address = endpoint.address()?;
             let proven = self.endpoints.iter().filter(|other| other.has_been_up());
             let is_family_used = proven
@@ -497,7 +504,11 @@ impl Backend {
 
     /// Why the lookup of the backend's name fails.
     pub fn lookup_failure(&self) -> Option<&str> {
-        self.lookup_failure.as_deref().filter(|_| self.has_name())
+        if self.has_name() {
+            self.lookup_failure.as_deref()
+        } else {
+            None
+        }
     }
 
     /// The addresses that the health checks count as down.

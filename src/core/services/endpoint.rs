@@ -140,9 +140,11 @@ impl Endpoint {
 
     /// Why the endpoint is down. `None` if it isn't down, or if no check of it has failed yet.
     pub fn failure(&self) -> Option<&CheckFailure> {
-        self.failure
-            .as_deref()
-            .filter(|_| self.verdict() == Verdict::Down)
+        if self.verdict() == Verdict::Down {
+            self.failure.as_deref()
+        } else {
+            None
+        }
     }
 
     /// Whether another health check with this result would change nothing, so that it needn't be

@@ -114,9 +114,11 @@ impl Health {
 
     /// Why a `[[check]]` fails. `None` unless it is down.
     pub fn failure(&self) -> Option<&CommandFailure> {
-        self.failure
-            .as_deref()
-            .filter(|_| self.verdict() == Verdict::Down)
+        if self.verdict() == Verdict::Down {
+            self.failure.as_deref()
+        } else {
+            None
+        }
     }
 
     /// The current verdict.

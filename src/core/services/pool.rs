@@ -228,7 +228,11 @@ impl Service {
         let has_returned =
             settings.closes_when_backend_returns && in_use().any(|target| !target.is_unchecked);
         let later = groups.flatten().map(Backend::id);
-        let replaced: BTreeSet<_> = later.filter(|_| has_returned).collect();
+        let replaced = if has_returned {
+            later.collect()
+        } else {
+            BTreeSet::new()
+        };
         let backends = || self.backends().iter();
         let mut ready = backends()
             .filter(|backend| backend.admin() == AdminState::Ready)

@@ -290,7 +290,9 @@ impl VipInstance {
         }
         // Announce only after the ring is updated. In a split brain the ring has to include the
         // other holder before the announcement brings its clients here.
-        if let Some(restart) = self.announcement.take().filter(|_| self.is_holding()) {
+        if let Some(restart) = self.announcement.take()
+            && self.is_holding()
+        {
             self.order(VipOrder::Announce { restart });
         }
     }
@@ -593,7 +595,11 @@ impl VipInstance {
             self.presence,
             Presence::Paused { .. } | Presence::Draining(_)
         );
-        self.resets.connections.filter(|_| drains)
+        if drains {
+            self.resets.connections
+        } else {
+            None
+        }
     }
 
     pub(crate) fn awaits_first_count(&self, now: Time) -> bool {
@@ -627,7 +633,11 @@ impl VipInstance {
 
     /// This node's MTU in bytes, if the spread check fails only for packets of that size.
     pub fn blocked_mtu(&self) -> Option<u16> {
-        self.ring_view.blocked_mtu.filter(|_| self.misses_packets())
+        if self.misses_packets() {
+            self.ring_view.blocked_mtu
+        } else {
+            None
+        }
     }
 
     /// Whether a planned move from this node resets connections that should continue.

@@ -181,7 +181,9 @@ impl RingView {
         if vip.is_all_active {
             // With `announce = "route"` the router spreads the connections, so the guard gets no
             // nodes.
-            shares.nodes.extend(macs.filter(|_| !vip.is_routed));
+            if !vip.is_routed {
+                shares.nodes.extend(macs);
+            }
             shares.nodes.sort_unstable();
             shares.steps = ring.steps;
             shares.is_by_source = vip.spreads_by_source;
@@ -189,7 +191,9 @@ impl RingView {
         let peer = peer(vip, role, holder, context);
         if peer != self.peer {
             // After an upgrade no earlier peer is known, so the old daemon's result stays.
-            self.is_reached.take_if(|_| self.peer.is_some());
+            if self.peer.is_some() {
+                self.is_reached = None;
+            }
             self.peer = peer;
             outputs.push(Output::Order(vip.id, VipOrder::SetPeer(peer)));
         }
@@ -312,7 +316,10 @@ impl RingView {
         let Context {
             now, node, members, ..
         } = *context;
-        let Some(joined_at) = self.joined_at.filter(|_| role.is_candidate) else {
+        if !role.is_candidate {
+            return false;
+        }
+        let Some(joined_at) = self.joined_at else {
             return false;
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.

@@ -177,11 +177,10 @@ fn judge_rules_for_nodes(ufw_status: &str, nodes: &[&IpAddr]) -> Option<Finding>
 /// The ports of this host to which a `[[check]]` only connects, if there is no service. `init` writes
 /// such checks for a program on the nodes. But the port of a check need not be one for clients.
 fn checked_ports(case: &Case) -> BTreeSet<u16> {
-    let checks = case
-        .config
-        .checks
-        .iter()
-        .filter(|_| case.config.services.is_empty());
+    if !case.config.services.is_empty() {
+        return BTreeSet::new();
+    }
+    let checks = case.config.checks.iter();
     let ports = checks.filter_map(|check| match &check.kind {
         CheckKind::Server(server)
             if server.kind == HealthCheckKind::Connect

@@ -124,9 +124,9 @@ fn in_both_families(networks: &[&str], service: &Service) -> Vec<String> {
         .any(|listener| listener.address.is_ipv6())
         || service.options.get(key::SERVICE_ACCEPT_PROXY).is_some();
     let lacks_ipv6 = has_ipv6_clients && !networks.contains(&"::/0");
-    let ipv6 = networks
+    let incomplete = if lacks_ipv6 { &networks[..] } else { &[] };
+    let ipv6 = incomplete
         .iter()
-        .filter(|_| lacks_ipv6)
         .filter_map(|network| ipv6_parts(network))
         .flatten();
     let added = networks
@@ -162,10 +162,10 @@ fn ipv4_part(network: &str) -> Option<String> {
     let address = address.parse::<Ipv6Addr>().ok()?;
     let length = length.parse::<u32>().ok()?;
     let overlaps = (address.to_bits() ^ mapped).leading_zeros() >= length.min(96);
-    let start = address
-        .to_ipv4_mapped()
-        .filter(|_| length > 96)
-        .unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let start = match address.to_ipv4_mapped() {
+        Some(start) if length > 96 => start,
+        _ => Ipv4Addr::UNSPECIFIED,
+    };
     overlaps.then(|| format!("{start}/{}", length.saturating_sub(96)))
 }
 

@@ -40,10 +40,11 @@ impl Command {
         let reason = format!("{UNCONVERTED_SCRIPT}; {MISSING} are not set");
         line.remark(Severity::Decide, &reason, report);
         // A `backend` has no listener.
-        let listener = service
-            .listen
-            .first()
-            .filter(|_| service.origin == back.title());
+        let listener = if service.origin == back.title() {
+            service.listen.first()
+        } else {
+            None
+        };
         let listener =
             listener.map(|at| [at.address.ip().to_string(), at.address.port().to_string()]);
         let [address, port] = listener.clone().unwrap_or_default();

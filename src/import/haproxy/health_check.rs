@@ -95,16 +95,14 @@ impl HealthCheck {
         let changes_headers = |line: &&&Line| {
             line.word(0) == "http-send-name-header" || line.word(1) == "h1-case-adjust-bogus-server"
         };
-        for line in lines
-            .iter()
-            .filter(changes_headers)
-            .filter(|_| name == "httpchk")
-        {
-            line.remark(
-                Severity::LeftOut,
-                "change the headers in `request` of the check",
-                report,
-            );
+        if name == "httpchk" {
+            for line in lines.iter().filter(changes_headers) {
+                line.remark(
+                    Severity::LeftOut,
+                    "change the headers in `request` of the check",
+                    report,
+                );
+            }
         }
         let Some(option) = option else { return check };
         let arguments: Vec<&str> = option.after(2).collect();
@@ -397,10 +395,8 @@ impl HealthCheck {
             .map(|alpn| ("check-alpn", alpn));
         let is_other =
             |(_, names): &(&str, &str)| names.split(',').any(|name| matches!(name, "h2" | "fcgi"));
-        if let Some((parameter, _)) = protocols
-            .chain(offered)
-            .find(is_other)
-            .filter(|_| kind == "http")
+        if let Some((parameter, _)) = protocols.chain(offered).find(is_other)
+            && kind == "http"
         {
             return Err((parameter, "chinthe's health checks speak HTTP/1"));
         }
@@ -440,9 +436,11 @@ impl HealthCheck {
                 "`strict` has haproxy's usual limit of headers, not `tune.http.maxhdr`",
             ));
         }
-        let size = surroundings
-            .global("tune.bufsize")
-            .filter(|_| is_http || !self.rules.is_empty());
+        let size = if is_http || !self.rules.is_empty() {
+            surroundings.global("tune.bufsize")
+        } else {
+            None
+        };
         let bytes = |size: &str| match size.strip_suffix(['k', 'K']) {
             Some(kibibytes) => kibibytes.parse::<usize>().ok()?.checked_mul(1024),
             None => size.parse().ok(),
@@ -501,9 +499,11 @@ fn add_tls(
     let Some(file) = server.parameters.value("crt") else {
         return Ok(());
     };
-    let directory = surroundings
-        .global("crt-base")
-        .filter(|_| !file.starts_with('/'));
+    let directory = if file.starts_with('/') {
+        None
+    } else {
+        surroundings.global("crt-base")
+    };
     let file = directory.map_or(file.to_owned(), |directory| {
         format!("{}/{file}", directory.trim_end_matches('/'))
     });

@@ -422,7 +422,8 @@ fn service(
                 .iter()
                 .find(|(_, own)| backups > 1 && own.has("backup"))
         };
-        if let Some((line, _)) = others.next().filter(|_| backups > 0).or_else(first_backup) {
+        let other = if backups > 0 { others.next() } else { None };
+        if let Some((line, _)) = other.or_else(first_backup) {
             let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
             report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
         }
@@ -643,7 +644,11 @@ fn set_timeouts(
         let line = lines
             .iter()
             .find(|line| line.word(0) == "timeout" && line.word(1) == name)?;
-        let timeout = parse_duration(line.word(2)).filter(|_| line.words.len() == 3);
+        let timeout = if line.words.len() == 3 {
+            parse_duration(line.word(2))
+        } else {
+            None
+        };
         if timeout.is_none() {
             line.remark(Severity::LeftOut, "not a duration", report);
         }

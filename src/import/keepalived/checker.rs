@@ -287,7 +287,8 @@ impl<'s> Checker<'s> {
                 self.options
                     .set(key::SERVICE_CHECK_MAX_BYTES, SEARCHED_BYTES);
             }
-            names.push(name.filter(|_| is_encrypted && self.find("enable_sni").is_some()));
+            let sends_name = name.is_some() && is_encrypted && self.find("enable_sni").is_some();
+            names.push(if sends_name { name } else { None });
         }
         names.dedup();
         let [name] = names[..] else { return Err(block) };

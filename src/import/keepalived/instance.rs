@@ -176,7 +176,11 @@ fn by_interface(instance: &Instance, addresses: Addresses, report: &mut Report) 
         } else {
             BTreeMap::new()
         };
-        let vrid = instance.vrid.filter(|_| instances.is_empty());
+        let vrid = if instances.is_empty() {
+            instance.vrid
+        } else {
+            None
+        };
         instances.push(Instance {
             vrid,
             name,

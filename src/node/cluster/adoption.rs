@@ -341,12 +341,10 @@ impl Adoption {
         let request = self.request.insert(request);
         let has_passed_tests =
             request.step == MigrationStep::Acquiring && step != MigrationStep::Acquiring;
-        request
-            .vips
-            .iter()
-            .filter(|_| has_passed_tests)
-            .map(|vip| Input::Adopt(*vip))
-            .collect()
+        if !has_passed_tests {
+            return Vec::new();
+        }
+        request.vips.iter().map(|vip| Input::Adopt(*vip)).collect()
     }
 
     /// Moves a running `chinthe adopt` to its next step. Returns the result when it has ended.

@@ -297,7 +297,11 @@ pub(crate) fn parse_reload_request(
     node: &str,
 ) -> Option<StepRequest> {
     let left_out: Vec<String> = read(values, LEFT_OUT).unwrap_or_default();
-    read(values, RELOAD).filter(|_| left_out.iter().all(|name| name != node))
+    if left_out.iter().all(|name| name != node) {
+        read(values, RELOAD)
+    } else {
+        None
+    }
 }
 
 /// The gossip keys and values of this node's answers to reload requests, by the name of the node that

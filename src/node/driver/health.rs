@@ -93,10 +93,11 @@ impl Health {
             is_after_failure,
         } in self.notify.take_due(core, clock::now())
         {
-            let failure = self
-                .notify_failures
-                .get(&transition.vip)
-                .filter(|_| is_after_failure);
+            let failure = if is_after_failure {
+                self.notify_failures.get(&transition.vip)
+            } else {
+                None
+            };
             self.run_commands(
                 transition,
                 failure.map_or(Commands::ALL, |failure| failure.commands),

@@ -402,9 +402,10 @@ impl Network {
             self.check_address_at
                 .unwrap_or(clock::now() + ADDRESS_TIMEOUT)
         });
-        let Some(name) =
-            identity::late_name(config, identity, &ThisHost).filter(|_| !self.is_name_chosen)
-        else {
+        if self.is_name_chosen {
+            return Ok(());
+        }
+        let Some(name) = identity::late_name(config, identity, &ThisHost) else {
             return Ok(());
         };
         let message = format!("this node is `{name}`: its address has arrived after the start");

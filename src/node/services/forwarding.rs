@@ -294,10 +294,8 @@ impl Forwarding {
                 .emit(),
             }
         }
-        if let Some(forwarder) = self
-            .forwarder
-            .as_ref()
-            .filter(|_| self.sent.as_ref() != Some(&self.desired))
+        if let Some(forwarder) = self.forwarder.as_ref()
+            && self.sent.as_ref() != Some(&self.desired)
         {
             // If the forwarder's socket is full, `sent` stays unchanged, so the next round sends
             // the state again.

@@ -44,7 +44,12 @@ const FEATURES: &[KernelFeature] = &[
 impl KernelFeature {
     /// The features that a node with this configuration uses, unless it is a witness.
     pub fn used_by(config: &Config) -> impl Iterator<Item = &'static Self> {
-        FEATURES.iter().filter(|_| !config.vips.is_empty())
+        let needed = if config.vips.is_empty() {
+            &[]
+        } else {
+            &FEATURES[..]
+        };
+        needed.iter()
     }
 
     /// The message for a kernel without the feature.

@@ -58,7 +58,11 @@ impl AdminListeners {
         }
         if let Some(path) = &config.admin.socket {
             let purpose = Purpose::AdminSocket(path.clone());
-            let owner = user.owner().filter(|_| !inherited.is_trial());
+            let owner = if inherited.is_trial() {
+                None
+            } else {
+                user.owner()
+            };
             let old = inherited
                 .sockets
                 .take(&purpose)

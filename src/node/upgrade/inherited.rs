@@ -88,8 +88,10 @@ impl Inherited {
     ) -> io::Result<()> {
         let congestion_control = settings.congestion_control.as_deref();
         let default = tcp_congestion(Socket::new(Domain::IPV4, Type::STREAM, None)?)?;
-        for socket in sockets.iter().filter(|_| !self.is_trial()) {
-            set_tcp_congestion(socket, congestion_control.unwrap_or(&default))?;
+        if !self.is_trial() {
+            for socket in &*sockets {
+                set_tcp_congestion(socket, congestion_control.unwrap_or(&default))?;
+            }
         }
         for _ in sockets.len()..proxy::count_workers(settings) {
             let bind = |socket: &Socket, address| launcher.bind(socket.as_fd(), address);

@@ -70,7 +70,10 @@ impl DesiredState {
         if is_opening && !entry.is_replied && !frontend.backends.contains(&entry.destination) {
             return Some(Repair::Remove);
         }
-        let time_left = entry.time_left.filter(|_| entry.is_half_closed)?;
+        if !entry.is_half_closed {
+            return None;
+        }
+        let time_left = entry.time_left?;
         if time_left <= RENEWED {
             return Some(Repair::Renew);
         }

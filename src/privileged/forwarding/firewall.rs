@@ -246,10 +246,11 @@ fn judge(
 fn entrances(config: &Config, node: &str, service: &Service) -> BTreeSet<(Option<String>, bool)> {
     let mut entrances = BTreeSet::new();
     for vip in &config.vips {
-        let interface = vip
-            .interface
-            .on(node)
-            .filter(|_| vip.announce == Announce::Arp);
+        let interface = if vip.announce == Announce::Arp {
+            vip.interface.on(node)
+        } else {
+            None
+        };
         for address in &vip.addresses {
             if addresses_at(address.ip, &service.listen).next().is_some() {
                 entrances.insert((interface.cloned(), address.ip.is_ipv4()));

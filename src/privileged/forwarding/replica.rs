@@ -377,7 +377,8 @@ impl Replica {
         self.close_everywhere(key);
         self.insert(known);
         self.count(&connection).begun += u64::from(is_new);
-        match known.began.filter(|_| known.is_young) {
+        let young_since = if known.is_young { known.began } else { None };
+        match young_since {
             Some(began) => self.young.push_back((began, key)),
             None => self.send_connection(connection),
         }
@@ -737,7 +738,11 @@ impl Replica {
     /// recorded packet has caused the [`SHORT_TIMEOUT`], each later one does so, too.
     pub(super) fn correct_timeout(&mut self, entry: &ConntrackEntry, now: Instant) {
         let is_held = self.holds(entry.key);
-        let known = self.open.get_mut(&entry.key).filter(|_| is_held);
+        let known = if is_held {
+            self.open.get_mut(&entry.key)
+        } else {
+            None
+        };
         let Some((known, time_left)) = known.zip(entry.time_left) else {
             return;
         };

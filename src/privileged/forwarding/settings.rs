@@ -24,10 +24,12 @@ pub(super) fn missing_setting<'a>(
 ) -> Option<Missing> {
     let (ipv4, ipv6): (Vec<&SocketAddr>, Vec<&SocketAddr>) =
         frontends.into_iter().partition(|address| address.is_ipv4());
-    let ipv4 = interfaces
-        .iter()
-        .filter(|_| !ipv4.is_empty())
-        .map(|name| ("ipv4", name.as_str()));
+    let with_ipv4 = if ipv4.is_empty() {
+        Vec::new()
+    } else {
+        interfaces.iter().collect()
+    };
+    let ipv4 = with_ipv4.into_iter().map(|name| ("ipv4", name.as_str()));
     // For IPv6, `conf/all/forwarding` decides for all interfaces.
     let mut settings = ipv4.chain((!ipv6.is_empty()).then_some(("ipv6", "all")));
     let is_off = |(version, name): &(&str, &str)| {

@@ -126,7 +126,11 @@ impl User {
     /// to the calling user. That includes a daemon that runs as `nobody`, because other services
     /// share that user.
     pub fn owner(&self) -> Option<(u32, u32)> {
-        self.ids().filter(|_| self.name() != Some("nobody"))
+        if self.name() == Some("nobody") {
+            None
+        } else {
+            self.ids()
+        }
     }
 
     /// Finds a path through which this user could replace `file`: the file itself or a directory

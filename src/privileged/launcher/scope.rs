@@ -78,22 +78,20 @@ impl Scope {
         for service in &config.services {
             self.0
                 .extend(service.shared_ports.iter().copied().map(Named::SharedPort));
-            for &listen in service
-                .listen
-                .iter()
-                .filter(|_| service.forward == Forward::Kernel)
-            {
-                self.0.insert(Named::Forwarded(listen));
-                self.0.extend(
-                    service
-                        .backends
-                        .iter()
-                        .map(|backend| match backend.address {
-                            Endpoint::Address(address) => Named::Backend(listen, address),
-                            Endpoint::Name(_, port) => Named::DnsBackend(listen, Some(port)),
-                            Endpoint::Service(_) => Named::DnsBackend(listen, None),
-                        }),
-                );
+            if service.forward == Forward::Kernel {
+                for &listen in &service.listen {
+                    self.0.insert(Named::Forwarded(listen));
+                    self.0.extend(
+                        service
+                            .backends
+                            .iter()
+                            .map(|backend| match backend.address {
+                                Endpoint::Address(address) => Named::Backend(listen, address),
+                                Endpoint::Name(_, port) => Named::DnsBackend(listen, Some(port)),
+                                Endpoint::Service(_) => Named::DnsBackend(listen, None),
+                            }),
+                    );
+                }
             }
         }
     }

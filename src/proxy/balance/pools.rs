@@ -173,8 +173,8 @@ impl PoolTable {
         endpoint: EndpointId,
     ) -> Option<CloseReason> {
         let pool = &self.services.get(service.position())?.pool;
-        let reason = self.reason_to_leave(service, endpoint);
-        reason.filter(|_| pool.closes(pool.state_of(endpoint)))
+        let reason = self.reason_to_leave(service, endpoint)?;
+        pool.closes(pool.state_of(endpoint)).then_some(reason)
     }
 
     /// Whether the choice of a backend depends on the client's address.
@@ -424,7 +424,10 @@ impl BalancedPool {
             }
             (Balance::Source, Some(address)) => {
                 let own = self.own_target(address, client, tried)?;
-                return usable(own).filter(|_| !self.targets[own].0.is_unchecked);
+                if self.targets[own].0.is_unchecked {
+                    return None;
+                }
+                return usable(own);
             }
         };
         let chosen = chosen.or_else(|| (main..self.targets.len()).find_map(usable));

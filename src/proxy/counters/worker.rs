@@ -128,8 +128,10 @@ impl WorkerCounters {
         for (id, counters) in ids.zip(&self.services) {
             counters.add_to(sum.services.entry(id).or_default());
         }
-        for (id, counters) in self.backends.iter().take_while(|_| has_backends) {
-            counters.add_to(sum.backends.entry(*id).or_default());
+        if has_backends {
+            for (id, counters) in &self.backends {
+                counters.add_to(sum.backends.entry(*id).or_default());
+            }
         }
     }
 }

@@ -97,7 +97,9 @@ fn is_connected_to_itself(
     let Ok(local) = socket.local_addr() else {
         return false;
     };
-    remote.extend((local.ip() != address.ip()).then_some(address.ip()));
+    if local.ip() != address.ip() {
+        remote.insert(address.ip());
+    }
     local == address
 }
 

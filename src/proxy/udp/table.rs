@@ -367,10 +367,11 @@ impl Sessions {
                 continue;
             };
             let until = session.last_activity + LEAVE_TIME;
-            match session
-                .reason_to_leave(context)
-                .filter(|_| !self.leaving.contains(&slot))
-            {
+            let mut reason = session.reason_to_leave(context);
+            if reason.is_some() && self.leaving.contains(&slot) {
+                reason = None;
+            }
+            match reason {
                 // A backend that an operator has taken out of use still answers.
                 Some(CloseReason::BackendDown) if session.lacks_answer() && context.now < until => {
                     self.by_client.remove(&session.client);

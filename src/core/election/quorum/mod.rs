@@ -263,7 +263,11 @@ impl Quorum {
     pub(crate) fn granted_until(&self, addresses: &[IpAddr]) -> Time {
         let ends = addresses.iter().map(|address| {
             let votes = self.addresses.get(address);
-            let current = votes.filter(|_| !self.retired.contains(address));
+            let current = if self.retired.contains(address) {
+                None
+            } else {
+                votes
+            };
             current.map_or(Time::ZERO, |votes| votes.granted_until(self.voters()))
         });
         ends.min().unwrap_or(Time::ZERO)

@@ -232,13 +232,10 @@ impl Leases {
             self.routes.remove(&guarded.config, false, &mut batch);
             if !guarded.is_hidden {
                 self.routes.remove(&guarded.config, true, &mut batch);
-                for address in guarded
-                    .config
-                    .addresses
-                    .iter()
-                    .filter(|_| guarded.config.is_routed)
-                {
-                    tunnel::stop_accepting(&mut batch, interfaces.of(*vip).index(), *address);
+                if guarded.config.is_routed {
+                    for address in &guarded.config.addresses {
+                        tunnel::stop_accepting(&mut batch, interfaces.of(*vip).index(), *address);
+                    }
                 }
             }
             let is_foreign = |address: &IpAddr| {
@@ -257,12 +254,14 @@ impl Leases {
         // Report a VIP that has none of its addresses: they expired or were removed while no guard
         // ran, so another node may have taken it. Skip that after a reload that has changed
         // addresses, because the new ones are not there yet.
-        for vip in (0..guard.vips().len()).filter(|_| self.former_addresses.is_empty()) {
-            if !all
-                .iter()
-                .any(|found| guard.vips()[vip].config.addresses.contains(&found.ip))
-            {
-                guard.handle(GuardEvent::AddressMissing(vip), now());
+        if self.former_addresses.is_empty() {
+            for vip in 0..guard.vips().len() {
+                if !all
+                    .iter()
+                    .any(|found| guard.vips()[vip].config.addresses.contains(&found.ip))
+                {
+                    guard.handle(GuardEvent::AddressMissing(vip), now());
+                }
             }
         }
         for found in all.iter().filter(|found| found.is_lease) {
@@ -270,7 +269,9 @@ impl Leases {
             if vip.is_some_and(|vip| interfaces.of(vip).index() == found.interface) {
                 continue;
             }
-            if let Some(vip) = vip.filter(|_| found.interface == LOOPBACK) {
+            if let Some(vip) = vip
+                && found.interface == LOOPBACK
+            {
                 if guard.vips()[vip].is_hidden && !guard.vips()[vip].config.is_routed {
                     continue;
                 }
@@ -354,7 +355,9 @@ impl Lease {
             if let Some(mac) = next {
                 batch.add_next_hop(interface, source, next_hop(address, mac), mac);
             }
-            if let Some(mac) = before.filter(|_| !is_routed) {
+            if let Some(mac) = before
+                && !is_routed
+            {
                 batch.remove_next_hop(interface, source, next_hop(address, mac));
             }
         }

@@ -110,7 +110,9 @@ impl Routing {
             Err(error) => Some(format!("can't read the routes: {error}")),
         };
         let has_failed_before = std::mem::replace(&mut self.has_failed, failure.is_some());
-        if let Some(failure) = failure.filter(|_| !has_failed_before) {
+        if let Some(failure) = failure
+            && !has_failed_before
+        {
             self.reporter.trouble(failure);
         }
     }

@@ -240,7 +240,9 @@ impl Firewall {
         interfaces: &Interfaces,
     ) {
         let mut is_fence_changed = false;
-        if let Some(socket) = self.changes.as_ref().filter(|_| rules_changed) {
+        if let Some(socket) = self.changes.as_ref()
+            && rules_changed
+        {
             let fence = [((), Family::Netdev, &self.table)];
             let (changed, has_lost) = read_changes(socket.get_ref(), &fence, self.fence.port());
             is_fence_changed = !changed.is_empty();

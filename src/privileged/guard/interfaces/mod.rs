@@ -221,11 +221,9 @@ impl Interface {
     /// it and the VIP has no prefix length. Empty if the interface is missing.
     fn unknown_subnets(&self, vip: &GuardVip) -> impl Iterator<Item = IpAddr> {
         let is_configured = |address| vip.subnets.iter().any(|(known, _)| *known == address);
-        let addresses = vip
-            .addresses
-            .iter()
-            .copied()
-            .filter(|_| self.open.is_some() && !vip.is_routed);
+        let is_on_link = self.open.is_some() && !vip.is_routed;
+        let on_link = if is_on_link { &vip.addresses[..] } else { &[] };
+        let addresses = on_link.iter().copied();
         addresses
             .filter(move |address| !self.reaches_subnet_of(*address) && !is_configured(*address))
     }

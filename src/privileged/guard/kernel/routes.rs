@@ -65,9 +65,9 @@ impl Routes {
                 continue;
             }
             let mut message = message(route, interface, table(vip.is_hidden));
-            message
-                .attributes
-                .extend(route.to.is_ipv6().then_some(batch.route_lifetime()));
+            if route.to.is_ipv6() {
+                message.attributes.push(batch.route_lifetime());
+            }
             batch.add_route(*route, message);
             if vip.is_hidden {
                 for rule in rules(route) {
@@ -80,11 +80,8 @@ impl Routes {
     /// Removes a VIP's routes: with `is_hidden` those in the table for hidden VIPs, otherwise
     /// those in the main table.
     pub(crate) fn remove(&self, vip: &GuardVip, is_hidden: bool, batch: &mut Batch) {
-        let subnets = vip
-            .subnets
-            .iter()
-            .filter(|_| is_hidden)
-            .map(Route::to_subnet);
+        let routed = if is_hidden { &vip.subnets[..] } else { &[] };
+        let subnets = routed.iter().map(Route::to_subnet);
         for route in self.of(vip.id).copied().chain(subnets) {
             remove(&route, is_hidden, batch);
         }
@@ -123,8 +120,9 @@ fn rules(route: &Route) -> [RuleMessage; 2] {
     let rule = |table, priority| {
         let mut rule = rule_message(route.source, table, priority);
         rule.header.dst_len = route.prefix;
-        rule.attributes
-            .extend((route.prefix > 0).then_some(RuleAttribute::Destination(route.to)));
+        if route.prefix > 0 {
+            rule.attributes.push(RuleAttribute::Destination(route.to));
+        }
         rule
     };
     // The kernel takes a rule without a destination for a duplicate of any rule with its priority.

@@ -131,7 +131,9 @@ fn plan(
         // Take the subnet from the VIP's own interface if that has an address in it, and otherwise
         // the longest matching prefix.
         let best = around().max_by_key(|(other, (_, prefix))| (*other == interface, *prefix));
-        if let Some((_, network)) = best.filter(|_| shared) {
+        if let Some((_, network)) = best
+            && shared
+        {
             subnets.insert(*network);
             entries.insert(Entry::Rule { source: vip, table });
         }

@@ -399,7 +399,9 @@ impl GuardProcess {
                 .follow_interface(at, &update, &mut self.guard, &self.interfaces)
                 .await;
             is_replaced |= update.is_replaced;
-            newly_usable.extend((update.is_replaced || update.comes_up).then_some(at));
+            if update.is_replaced || update.comes_up {
+                newly_usable.push(at);
+            }
         }
         if is_replaced {
             self.firewall

@@ -219,7 +219,7 @@ impl Fence {
     /// The result of the last check, if the kernel has answered: for which VIPs the fence is open,
     /// and for which it is closed.
     pub(crate) fn finished_check(&mut self) -> Vec<(usize, bool)> {
-        let Some((vips, reply)) = self.check.as_mut().filter(|_| self.missing.is_none()) else {
+        let (Some((vips, reply)), None) = (&mut self.check, &self.missing) else {
             return Vec::new();
         };
         let Some(reply) = reply.take() else {
