@@ -335,7 +335,7 @@ impl Planner<'_> {
             .context
             .members
             .candidates(vip.id(), self.context.now)
-            .filter(|(.., vip)| !vip.in_ring);
+            .filter(|other| !other.vip.in_ring);
         let own = vip.candidate.rank(self.context);
         match vip.candidate.ineligibility {
             None if !vip.is_hidden() => {
@@ -406,8 +406,11 @@ impl Planner<'_> {
             .context
             .members
             .holders_and_candidates(vip.id(), self.context.now);
-        let (id, member, _) = candidates.find(|(.., advertised)| advertised.mac == next)?;
-        self.context.node.has_same_file(member).then_some(id)
+        let other = candidates.find(|other| other.vip.mac == next)?;
+        self.context
+            .node
+            .has_same_file(other.member)
+            .then_some(other.id)
     }
 
     /// The checks at the own addresses of the next node, without the ports that `in_rings` covers.

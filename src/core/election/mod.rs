@@ -528,7 +528,7 @@ impl Election {
         match self.state {
             Initialize => true,
             Backup(None) => situation.holder().is_some(),
-            Holding { .. } => !other_holders.any(|(_, member, _)| member.is_present(situation.now)),
+            Holding { .. } => !other_holders.any(|other| other.member.is_present(situation.now)),
             Backup(Some(_)) | Claiming(..) | Acquiring { .. } | Releasing { .. } => false,
         }
     }
@@ -569,8 +569,8 @@ impl Election {
             return Some(situation.me);
         }
         let mut holders = situation.members.holders(situation.vip);
-        let is_present = holders.any(|(id, member, _)| {
-            Some(id) == self.last_holder && member.is_present(situation.now)
+        let is_present = holders.any(|other| {
+            Some(other.id) == self.last_holder && other.member.is_present(situation.now)
         });
         if is_present { self.last_holder } else { None }
     }

@@ -24,8 +24,8 @@ pub struct Rank {
 }
 
 impl Rank {
-    pub(crate) fn of((_, member, vip): &Advertising<'_>) -> Self {
-        Self::advertised(vip, member.address())
+    pub(crate) fn of(other: &Advertising<'_>) -> Self {
+        Self::advertised(other.vip, other.member.address())
     }
 
     /// The rank that the node with this address advertises for a VIP.
@@ -66,6 +66,6 @@ impl Rank {
 pub(crate) fn holder(members: &Members, vip: VipId, now: Time) -> Option<Advertising<'_>> {
     members
         .holders(vip)
-        .filter(|(_, member, _)| member.is_alive(now))
+        .filter(|other| other.member.is_alive(now))
         .max_by_key(Rank::of)
 }

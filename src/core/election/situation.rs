@@ -48,7 +48,7 @@ pub(crate) struct Own {
 
 impl Situation<'_> {
     pub(super) fn holder(&self) -> Option<MemberId> {
-        holder(self.members, self.vip, self.now).map(|(id, ..)| id)
+        holder(self.members, self.vip, self.now).map(|other| other.id)
     }
 
     /// Until when a holder counts as alive because another member reports that it receives one (R5
@@ -68,9 +68,10 @@ impl Situation<'_> {
         let claims = self
             .members
             .advertising(self.vip)
-            .filter(|other @ (.., vip)| vip.claims && counts(Rank::of(other)));
-        let ends = claims.map(|(_, member, _)| {
-            member.advertised_at() + timing::claim_wait(member.advertisement().vips.len())
+            .filter(|other| other.vip.claims && counts(Rank::of(other)));
+        let ends = claims.map(|other| {
+            other.member.advertised_at()
+                + timing::claim_wait(other.member.advertisement().vips.len())
         });
         ends.max().filter(|until| self.now < *until)
     }
@@ -92,7 +93,7 @@ impl Situation<'_> {
     /// the votes. The votes for the lower rank then expire, and go to the higher one.
     pub(crate) fn prefers_other_claim_to(&self, member: MemberId, claims: bool) -> bool {
         let mut all = self.members.advertising(self.vip);
-        all.find(|(id, ..)| *id == member).is_some_and(|other| {
+        all.find(|other| other.id == member).is_some_and(|other| {
             let is_better = |rank| rank > Rank::of(&other);
             claims && is_better(self.own.rank) || self.claimed_until(is_better).is_some()
         })
@@ -139,8 +140,10 @@ impl Situation<'_> {
     /// to stop answering its probes (R4 of `PROTOCOL.md`).
     pub(super) fn is_better_node_probing(&self) -> bool {
         let mut others = self.members.candidates(self.vip, self.now);
-        others.any(|other @ (_, member, vip)| {
-            vip.address_answered && member.is_alive(self.now) && Rank::of(&other) > self.own.rank
+        others.any(|other| {
+            other.vip.address_answered
+                && other.member.is_alive(self.now)
+                && Rank::of(&other) > self.own.rank
         })
     }
 
@@ -150,7 +153,7 @@ impl Situation<'_> {
         let candidates = self
             .members
             .candidates(self.vip, self.now)
-            .filter(|(id, ..)| Some(*id) != successor);
+            .filter(|other| Some(other.id) != successor);
         candidates
             .filter(|other| Rank::of(other) > self.own.rank)
             .count() as u32
@@ -189,35 +192,30 @@ impl Situation<'_> {
     /// that pause in turn would never notice each other.
     pub(super) fn winner_of_conflict(&self, since: Time, term: u32) -> Option<MemberId> {
         let others = self.members.holders(self.vip);
-        let others = others.filter(|(_, member, _)| {
-            member.advertised_at() >= since && member.is_present(self.now)
+        let others = others.filter(|other| {
+            other.member.advertised_at() >= since && other.member.is_present(self.now)
         });
         others
             .filter(|other| self.yields_to(other, since, term))
             .max_by_key(Rank::of)
-            .map(|(id, ..)| id)
+            .map(|other| other.id)
     }
 
-    fn yields_to(
-        &self,
-        other @ (_, member, vip): &Advertising<'_>,
-        since: Time,
-        term: u32,
-    ) -> bool {
+    fn yields_to(&self, other: &Advertising<'_>, since: Time, term: u32) -> bool {
         // With a majority, there can be a second holder only if one's clock has stood still, as in
         // a paused virtual machine (A3 of `PROTOCOL.md`). The ages of the holds are wrong then. The
         // hold with the higher term has the votes, and stays.
-        if self.quorum.is_some() && vip.term != term {
-            return vip.term > term;
+        if self.quorum.is_some() && other.vip.term != term {
+            return other.vip.term > term;
         }
         let own_age = self.now.since(since);
-        let other_age = vip.held_for + self.now.since(member.advertised_at());
+        let other_age = other.vip.held_for + self.now.since(other.member.advertised_at());
         let is_tie = self.own.rank.compare_merit(Rank::of(other)).is_eq();
         if self.own.rank > Rank::of(other) {
             let preempts = self.own.preempts && !is_tie;
             !preempts && other_age > own_age + SENIORITY / 2
         } else {
-            let is_preempted = vip.fitness.preempts && !is_tie;
+            let is_preempted = other.vip.fitness.preempts && !is_tie;
             is_preempted || own_age <= other_age + SENIORITY
         }
     }

@@ -52,14 +52,14 @@ impl Vacancy {
         let silent = situation
             .members
             .holders(situation.vip)
-            .find(|(id, ..)| Some(*id) == last_holder);
+            .find(|other| Some(other.id) == last_holder);
         Self {
             cause: silent.map_or(Cause::Vacant, |_| Cause::HolderSilent),
-            last_holder: silent.map(|(id, ..)| id),
+            last_holder: silent.map(|other| other.id),
             successor: None,
             began_at: situation.now,
-            silent_for: silent.map_or(Duration::ZERO, |(_, member, _)| {
-                situation.now.since(member.last_seen_at())
+            silent_for: silent.map_or(Duration::ZERO, |other| {
+                situation.now.since(other.member.last_seen_at())
             }),
             slots_from: situation.now,
             probes_left: all_probes(situation),
@@ -152,15 +152,15 @@ impl Vacancy {
                 // expired. While a claim is valid, R6 of `PROTOCOL.md` applies instead.
                 let claims_expired = situation.claimed_until(|_| true).is_none();
                 let members = situation.members.advertising(situation.vip);
-                let members = members.filter(|(.., vip)| {
-                    vip.claims && claims_expired || vip.state == VipState::Active
+                let members = members.filter(|other| {
+                    other.vip.claims && claims_expired || other.vip.state == VipState::Active
                 });
-                let ends = members.map(|(_, member, _)| {
+                let ends = members.map(|other| {
                     let theirs = Timing {
-                        hang_timeout: member.advertisement().hang_timeout,
+                        hang_timeout: other.member.advertisement().hang_timeout,
                         ..situation.timing
                     };
-                    member.advertised_at() + theirs.stale_time()
+                    other.member.advertised_at() + theirs.stale_time()
                 });
                 ends.chain(silent_since.map(|at| at + situation.timing.stale_time()))
                     .max()
@@ -262,15 +262,16 @@ impl Vacancy {
         let sender = situation
             .members
             .advertising(situation.vip)
-            .find(|(.., vip)| vip.mac == mac);
+            .find(|other| other.vip.mac == mac);
         let counts = match sender {
             None => !self.follows_resignation() && self.mac_of_last_holder(situation).is_none(),
-            Some((.., vip)) if vip.claims || vip.state == VipState::Active => true,
+            Some(other) if other.vip.claims || other.vip.state == VipState::Active => true,
             // After a resignation, ignore the node that has resigned, and an address owner, which
             // always answers for its own address.
-            Some((id, _, vip)) => {
+            Some(other) => {
                 !self.follows_resignation()
-                    || Some(id) != self.last_holder && vip.effective_priority != ADDRESS_OWNER
+                    || Some(other.id) != self.last_holder
+                        && other.vip.effective_priority != ADDRESS_OWNER
             }
         };
         if counts && self.restart(by_ip, situation) {

@@ -60,7 +60,15 @@ const LEFT_EXPIRY: Duration = Duration::from_secs(5);
 const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 
 /// A member, and what it advertises about one VIP.
-pub type Advertising<'a> = (MemberId, &'a Member, &'a VipAdvertisement);
+#[derive(Debug, Clone, Copy)]
+pub struct Advertising<'a> {
+    /// The member's id.
+    pub id: MemberId,
+    /// The member.
+    pub member: &'a Member,
+    /// The VIP's entry in the member's newest advertisement.
+    pub vip: &'a VipAdvertisement,
+}
 
 /// All other nodes from which this node has received an advertisement.
 #[derive(Debug, Clone, Default)]
@@ -437,7 +445,8 @@ impl Members {
                     .binary_search_by_key(&vip, |advertised| advertised.vip)
                     .ok()?;
             }
-            Some((id, member, &vips[position]))
+            let vip = &vips[position];
+            Some(Advertising { id, member, vip })
         })
     }
 
@@ -451,13 +460,13 @@ impl Members {
         positions.filter_map(move |position| {
             let (id, member) = self.list.get(*position)?;
             // A resignation may have arrived since the advertisement.
-            Some((
-                *id,
+            let vip = member.advertised(vip)?;
+            let holder = Advertising {
+                id: *id,
                 member,
-                member
-                    .advertised(vip)
-                    .filter(|vip| vip.state == VipState::Active)?,
-            ))
+                vip,
+            };
+            (vip.state == VipState::Active).then_some(holder)
         })
     }
 
@@ -467,7 +476,7 @@ impl Members {
             .get(&vip)
             .filter(|summary| summary.has_neighbour)?;
         self.holders_and_candidates(vip, now)
-            .find_map(|(_, _, vip)| vip.neighbour)
+            .find_map(|other| other.vip.neighbour)
     }
 
     /// Whether a member knows that a path check through the VIP has passed at some time.
@@ -481,9 +490,9 @@ impl Members {
     /// one member's checks succeed, else `Down` if one's fail.
     pub(crate) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
         let has = |verdict| {
-            self.advertising(vip).any(|(_, member, vip)| {
-                (vip.path, vip.reported_holder) == (verdict, Some(holder))
-                    && member.is_responsive(now)
+            self.advertising(vip).any(|other| {
+                (other.vip.path, other.vip.reported_holder) == (verdict, Some(holder))
+                    && other.member.is_responsive(now)
             })
         };
         match self.summaries.get(&vip) {
@@ -497,8 +506,9 @@ impl Members {
     /// `PROTOCOL.md`). Each member reports when it last received the holder, and the report counts
     /// until the holder would be suspect for that member.
     pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
-        let ends = self.advertising(vip).filter_map(|(_, member, advertised)| {
-            let Holder { member: id, term } = advertised.reported_holder?;
+        let ends = self.advertising(vip).filter_map(|other| {
+            let member = other.member;
+            let Holder { member: id, term } = other.vip.reported_holder?;
             let interval = self.get(id).unwrap_or(member).advertisement.interval;
             let seen_at = member.last_receipt_from(id)?;
             if id == me || self.has_resigned(id, vip, term) {
@@ -507,6 +517,13 @@ impl Members {
             Some(seen_at + suspect_after(interval))
         });
         ends.max()
+    }
+
+    /// One member with what it advertises about a VIP.
+    pub(crate) fn advertising_of(&self, id: MemberId, vip: VipId) -> Option<Advertising<'_>> {
+        let member = self.get(id)?;
+        let vip = member.advertised(vip)?;
+        Some(Advertising { id, member, vip })
     }
 
     /// What a member's newest advertisement contains about a VIP.
@@ -520,30 +537,32 @@ impl Members {
         vip: VipId,
         now: Time,
     ) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |(_, member, vip)| {
-            vip.state != VipState::Initialize && member.is_alive(now)
+        self.advertising(vip).filter(move |other| {
+            other.vip.state != VipState::Initialize && other.member.is_alive(now)
         })
     }
 
     /// The members that hold the VIP or are candidates for it, until they count as dead.
     pub(crate) fn eligible(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |(_, member, vip)| {
-            vip.state != VipState::Initialize && member.is_present(now)
+        self.advertising(vip).filter(move |other| {
+            other.vip.state != VipState::Initialize && other.member.is_present(now)
         })
     }
 
     /// The members that could take the VIP over: responsive, and candidates for it.
     pub fn candidates(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |(_, member, vip)| {
-            vip.state == VipState::Backup && member.is_responsive(now)
+        self.advertising(vip).filter(move |other| {
+            other.vip.state == VipState::Backup && other.member.is_responsive(now)
         })
     }
 
     /// The members that advertise that they are starting, until they count as dead by their
     /// silence. That includes members whose guards have resigned for them.
     pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
-        self.advertising(vip).filter(move |(_, member, vip)| {
-            vip.starting && now < member.dead_at() && !member.advertisement.leaving
+        self.advertising(vip).filter(move |other| {
+            other.vip.starting
+                && now < other.member.dead_at()
+                && !other.member.advertisement.leaving
         })
     }
 
@@ -556,14 +575,14 @@ impl Members {
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP.
     pub fn is_member_mac(&self, vip: VipId, mac: Mac) -> bool {
-        self.advertising(vip).any(|(_, _, vip)| vip.mac == mac)
+        self.advertising(vip).any(|other| other.vip.mac == mac)
     }
 
     /// Whether `mac` is the MAC address with which a member answers for the VIP, and the member is
     /// not silent.
     pub fn is_connected_mac(&self, vip: VipId, mac: Mac, now: Time) -> bool {
         self.advertising(vip)
-            .any(|(_, member, vip)| vip.mac == mac && member.is_responsive(now))
+            .any(|other| other.vip.mac == mac && other.member.is_responsive(now))
     }
 
     /// The alive members that exchange advertisements with `member` in both directions, by their

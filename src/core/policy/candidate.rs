@@ -254,7 +254,7 @@ impl Candidate {
         let other_holder = election::holder(context.members, self.settings.id, context.now);
         let holder = match state {
             VipState::Active => Some(context.me),
-            VipState::Initialize | VipState::Backup => other_holder.map(|(id, ..)| id),
+            VipState::Initialize | VipState::Backup => other_holder.map(|other| other.id),
         };
         self.has_had_holder |= holder.is_some();
         self.has_had_holder &= state != VipState::Initialize;
@@ -289,10 +289,10 @@ impl Candidate {
 
     fn update_disadvantage(&mut self, context: &Context<'_>) {
         let mut found = Disadvantage::default();
-        for (_, member, _) in context.members.eligible(self.settings.id, context.now) {
-            let comparison = self.compare(member, context);
+        for other in context.members.eligible(self.settings.id, context.now) {
+            let comparison = self.compare(other.member, context);
             found.has_more_faults |= comparison.has_more_faults();
-            found.may_have_more_faults |= context.node.has_same_file(member)
+            found.may_have_more_faults |= context.node.has_same_file(other.member)
                 && comparison.own.faults > comparison.theirs.faults;
             found.awaits_proof |= comparison.awaits_proof;
             found.tests.extend(comparison.proven_faults);
@@ -311,7 +311,7 @@ impl Candidate {
     ) {
         let Context { now, node, .. } = *context;
         let is_holder = state == VipState::Active;
-        let comparison = other_holder.map(|(_, member, _)| self.compare(member, context));
+        let comparison = other_holder.map(|other| self.compare(other.member, context));
         let comparison = comparison.unwrap_or_default();
         // Such a fault can be why the path checks have failed, and its end can be measured.
         let explains_mark = |test: &Test| !matches!(test, Test::Port(..) | Test::Listener(_));
@@ -360,7 +360,7 @@ impl Candidate {
         let mut base = vip.base_priority;
         if self.fitness.is_destination {
             let others = context.members.advertising(vip.id);
-            let bases = others.map(|(.., vip)| vip.fitness.base_priority);
+            let bases = others.map(|other| other.vip.fitness.base_priority);
             base = base_of_destination(base, bases.chain([vip.highest_priority]));
         }
         effective_priority(base, self.fitness.points + points)
@@ -391,7 +391,7 @@ impl Candidate {
         let mut candidates = members.candidates(self.settings.id, now);
         matches!(tracked, Tracked::Service(_))
             && !self.disadvantage.tests.contains(&test)
-            && (is_new || candidates.any(|(_, member, _)| node.has_same_file(member)))
+            && (is_new || candidates.any(|other| node.has_same_file(other.member)))
     }
 
     /// How much later than another node this one can notice a change of the tracked backends.
@@ -409,24 +409,26 @@ impl Candidate {
         if !is_holding {
             return;
         }
-        for other @ (id, ..) in members.eligible(self.settings.id, now) {
+        for other in members.eligible(self.settings.id, now) {
             let lead = self.lead_of(&other, context);
-            let unchanged = before.get(&id).filter(|standing| standing.lead == lead);
+            let unchanged = before
+                .get(&other.id)
+                .filter(|standing| standing.lead == lead);
             let since = unchanged.map_or(now, |standing| standing.since);
-            self.standings.insert(id, Standing { lead, since });
+            self.standings.insert(other.id, Standing { lead, since });
         }
     }
 
     /// Orders a candidate and this holder by their ranks, without the faults that they share, and
     /// without this holder's failures that lack a proof.
-    fn lead_of(&self, other @ (_, member, vip): &Advertising<'_>, context: &Context<'_>) -> Lead {
-        let comparison = self.compare(member, context);
+    fn lead_of(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
+        let comparison = self.compare(other.member, context);
         let own = Rank {
             faults: Reverse(u8::try_from(comparison.proven_faults.len()).unwrap_or(u8::MAX)),
             effective_priority: self.priority_with(comparison.unproven_points, context),
             ..self.rank(context)
         };
-        let hidden_faults = vip.fitness.hidden_faults;
+        let hidden_faults = other.vip.fitness.hidden_faults;
         let theirs = Rank {
             faults: Reverse(comparison.theirs.faults.saturating_add(hidden_faults)),
             ..Rank::of(other)
@@ -499,7 +501,7 @@ impl Candidate {
     /// Whether another eligible node can have all addresses of the VIP.
     fn can_another_have_all(&self, context: &Context<'_>) -> bool {
         let mut others = context.members.eligible(self.settings.id, context.now);
-        others.any(|(_, member, vip)| member.is_responsive(context.now) && !vip.fitness.is_partial)
+        others.any(|other| other.member.is_responsive(context.now) && !other.vip.fitness.is_partial)
     }
 
     /// Whether this node may be losing the VIP's network, or has only just got it back.
@@ -509,17 +511,14 @@ impl Candidate {
     }
 
     /// Why this backup's rank may still turn out to be worse than it looks.
-    fn not_ready_reason(
-        &self,
-        (holder, member, _): Advertising<'_>,
-        context: &Context<'_>,
-    ) -> Option<Reason> {
+    fn not_ready_reason(&self, holder: Advertising<'_>, context: &Context<'_>) -> Option<Reason> {
         let node = context.node;
         let mut track = self.settings.track.iter();
         // A closed port is a fault only if it is open elsewhere, so it needs the holder's result, too.
         let abilities = &node.paths.abilities;
         let awaits_check = abilities.awaits_check
-            || abilities.count_closed_ports() > 0 && member.advertisement().abilities.awaits_check;
+            || abilities.count_closed_ports() > 0
+                && holder.member.advertisement().abilities.awaits_check;
         if self.is_unsteady(context) {
             Some(Reason::Recovering)
         } else if awaits_check && !self.tests.ports.is_empty() {
@@ -532,7 +531,7 @@ impl Candidate {
             // A node that starts takes its first result as the verdict, so a former primary database
             // would skip `rise`. And on a node that was cut off, a backup can be up again before
             // the primary is.
-            let is_unconfirmed = node.services.has_unconfirmed_verdict(holder);
+            let is_unconfirmed = node.services.has_unconfirmed_verdict(holder.id);
             is_unconfirmed.then_some(Reason::BackendsUnconfirmed)
         }
     }
@@ -629,38 +628,34 @@ impl Candidate {
     }
 
     /// Whether a candidate gets the VIP without a delay.
-    fn has_precedence(&self, (id, _, vip): &Advertising<'_>, now: Time) -> bool {
-        self.is_ordered_to(*id, now) || vip.effective_priority == ADDRESS_OWNER
+    fn has_precedence(&self, other: &Advertising<'_>, now: Time) -> bool {
+        self.is_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER
     }
 
     /// Whether this holder would give the VIP to a better candidate without a failure of its own.
-    pub(super) fn may_return_to(
-        &self,
-        other @ (_, member, vip): &Advertising<'_>,
-        context: &Context<'_>,
-    ) -> bool {
+    pub(super) fn may_return_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
         // The end of a move names no node, so it doesn't excuse another file.
         let may_differ = match self.moved_to {
             Some(_) => self.has_precedence(other, context.now),
-            None => vip.effective_priority == ADDRESS_OWNER,
+            None => other.vip.effective_priority == ADDRESS_OWNER,
         };
-        vip.fitness.preempts && (may_differ || context.node.has_same_file(member))
+        other.vip.fitness.preempts && (may_differ || context.node.has_same_file(other.member))
     }
 
     /// Until when and why the return to a candidate still waits, if it does.
     pub(super) fn delay_of_return(
         &self,
-        other @ (id, _, vip): &Advertising<'_>,
+        other: &Advertising<'_>,
         now: Time,
     ) -> Option<(Time, Reason)> {
-        let back_off = self.back_off.delay(*id);
-        let preempt_delay = vip.fitness.preempt_delay;
+        let back_off = self.back_off.delay(other.id);
+        let preempt_delay = other.vip.fitness.preempt_delay;
         let (delay, reason) = if self.settings.preempt_policy.damped && back_off > preempt_delay {
             (back_off, Reason::BackOff)
         } else {
             (preempt_delay, Reason::PreemptDelay)
         };
-        let until = self.standings.get(id)?.since + delay;
+        let until = self.standings.get(&other.id)?.since + delay;
         (now < until && !self.has_precedence(other, now)).then_some((until, reason))
     }
 
@@ -684,8 +679,7 @@ impl Candidate {
             )
         });
         waiting.filter_map(move |(id, _)| {
-            let member = context.members.get(*id)?;
-            let other = (*id, member, member.advertised(self.settings.id)?);
+            let other = context.members.advertising_of(*id, self.settings.id)?;
             let (until, reason) = self.delay_of_return(&other, context.now)?;
             self.may_return_to(&other, &context)
                 .then_some((*id, until, reason))

@@ -75,17 +75,16 @@ impl<'a> Choice<'a> {
             return self.offer(&first, cause, self.unable_reason(&first));
         }
         let ready = self.best(|other| self.not_ready_reason(other).is_none());
-        let (successor, ..) = ready.unwrap_or(first);
+        let successor = ready.unwrap_or(first).id;
         Decision::HandOver(Some(successor), cause)
     }
 
     fn follow_leader(&self) -> Decision {
-        let Some(leader @ (.., vip)) = self.best(|(id, ..)| self.own.pinned_to() == Some(*id))
-        else {
+        let Some(leader) = self.best(|other| self.own.pinned_to() == Some(other.id)) else {
             return Decision::Keep(None);
         };
         // A node that doesn't advertise the pin would hand the VIP back at once.
-        let pending = (!vip.pinned).then_some(Reason::Pending);
+        let pending = (!leader.vip.pinned).then_some(Reason::Pending);
         self.offer(
             &leader,
             Cause::Group,
@@ -96,22 +95,26 @@ impl<'a> Choice<'a> {
     /// Leaves for a better node that passes a test that this holder fails.
     fn escape(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
-        let next @ (id, ..) = self.best(|other| {
+        let next = self.best(|other| {
             self.cause_of_escape(other).is_some() && self.refusal_of_escape(other).is_none()
         })?;
         // The proof of a still better node is usually only a moment behind.
-        let may_wait = now < self.own.standings.get(&id)?.since + node.timing.hang_timeout;
+        let may_wait = now < self.own.standings.get(&next.id)?.since + node.timing.hang_timeout;
         let awaited = self.best(|other| self.awaits_proof(other));
         let awaited = awaited.filter(|other| Rank::of(other) > Rank::of(&next));
         let refusal = awaited.and(may_wait.then_some(Reason::BetterNodeExpected));
         Some(self.offer(&next, self.cause_of_escape(&next)?, refusal))
     }
 
-    fn cause_of_escape(&self, (id, _, vip): &Advertising<'_>) -> Option<Cause> {
-        let Lead::Escape(fault) = self.own.lead(*id) else {
+    fn cause_of_escape(&self, other: &Advertising<'_>) -> Option<Cause> {
+        let Lead::Escape(fault) = self.own.lead(other.id) else {
             return None;
         };
-        fault.or(vip.fitness.preempts.then(|| Self::cause_of_return(vip)))
+        fault.or(other
+            .vip
+            .fitness
+            .preempts
+            .then(|| Self::cause_of_return(other.vip)))
     }
 
     fn cause_of_return(theirs: &VipAdvertisement) -> Cause {
@@ -124,15 +127,15 @@ impl<'a> Choice<'a> {
 
     /// Why a candidate can't replace a failing holder now. Its verdicts on backends needn't agree
     /// with those of such a holder.
-    fn refusal_of_escape(&self, other @ (.., vip): &Advertising<'_>) -> Option<Reason> {
-        let not_ready = vip.fitness.not_ready;
+    fn refusal_of_escape(&self, other: &Advertising<'_>) -> Option<Reason> {
+        let not_ready = other.vip.fitness.not_ready;
         let not_ready = not_ready.filter(|reason| *reason != Reason::BackendsUnconfirmed);
         self.not_ready_reason(other).or(not_ready)
     }
 
     /// Whether a failure of this holder is about to be proven or refuted by a candidate.
-    fn awaits_proof(&self, (_, member, _): &Advertising<'_>) -> bool {
-        self.own.compare(member, self.context).awaits_proof
+    fn awaits_proof(&self, other: &Advertising<'_>) -> bool {
+        self.own.compare(other.member, self.context).awaits_proof
     }
 
     /// Gives a VIP that serves nothing to a node that may be better. An address owner doesn't,
@@ -144,14 +147,16 @@ impl<'a> Choice<'a> {
         }
         let now = self.context.now;
         let round = own.path.grace(&own.tests) * self.alive().count() as u32;
-        let next_trial =
-            |(id, _, vip): &Advertising<'_>| own.back_off.next_trial(*id, vip.is_marked, round);
+        let next_trial = |other: &Advertising<'_>| {
+            own.back_off
+                .next_trial(other.id, other.vip.is_marked, round)
+        };
         let due = self
             .alive()
             .filter(|other| now >= next_trial(other) && self.is_worth_trial(other));
         // First the nodes without a mark in their order, then the one that has waited longest.
-        let next = due.max_by_key(|other @ (.., vip)| {
-            let tried = vip.is_marked.then(|| next_trial(other));
+        let next = due.max_by_key(|other| {
+            let tried = other.vip.is_marked.then(|| next_trial(other));
             (std::cmp::Reverse(tried), Rank::of(other))
         })?;
         // The candidate may only be the first to notice a repair of all nodes.
@@ -163,13 +168,13 @@ impl<'a> Choice<'a> {
         ))
     }
 
-    fn is_worth_trial(&self, other @ (_, member, vip): &Advertising<'_>) -> bool {
+    fn is_worth_trial(&self, other: &Advertising<'_>) -> bool {
         let own = self.own;
-        let fails = |test: Test| Streak::of(member, test.id()).is_some_and(Streak::fails);
+        let fails = |test: Test| Streak::of(other.member, test.id()).is_some_and(Streak::fails);
         let mut ports = own.tests.ports.iter();
-        (!vip.is_marked || own.path.has_answered)
+        (!other.vip.is_marked || own.path.has_answered)
             && self.not_ready_reason(other).is_none()
-            && own.compare(member, self.context).theirs == Failures::default()
+            && own.compare(other.member, self.context).theirs == Failures::default()
             && !ports.all(|port| port.tests().any(fails))
     }
 
@@ -179,28 +184,28 @@ impl<'a> Choice<'a> {
         let own = self.own;
         // Until the command reaches its destination, a third node can look like the best one.
         let uninformed =
-            self.best(|(id, _, vip)| own.moved_to == Some(*id) && !vip.fitness.is_destination);
+            self.best(|other| own.moved_to == Some(other.id) && !other.vip.fitness.is_destination);
         if let Some(destination) = uninformed {
             return self.offer(&destination, Cause::Moved, Some(Reason::Pending));
         }
-        let is_wanted = |other @ (id, ..): &Advertising<'a>| {
-            let is_target = self.rebalance_target == Some(*id);
+        let is_wanted = |other: &Advertising<'a>| {
+            let is_target = self.rebalance_target == Some(other.id);
             let is_better = matches!(
-                (own.lead(*id), is_target),
+                (own.lead(other.id), is_target),
                 (Lead::Ahead, _) | (Lead::Equal, true)
             );
             is_better && own.may_return_to(other, self.context)
         };
         // A node that has to wait doesn't keep the VIP from the next one, unless an operator wants it there.
-        let is_due = |other @ (id, ..): &Advertising<'a>| {
-            own.is_ordered_to(*id, self.context.now) || self.refusal_of_return(other).is_none()
+        let is_due = |other: &Advertising<'a>| {
+            own.is_ordered_to(other.id, self.context.now) || self.refusal_of_return(other).is_none()
         };
         let wanted = self.alive().filter(is_wanted);
         let next = wanted.max_by_key(|other| (is_due(other), Rank::of(other)));
-        if let Some(next @ (.., vip)) = next {
+        if let Some(next) = next {
             return self.offer(
                 &next,
-                Self::cause_of_return(vip),
+                Self::cause_of_return(next.vip),
                 self.refusal_of_return(&next),
             );
         }
@@ -208,9 +213,9 @@ impl<'a> Choice<'a> {
             self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
         let own_rank = own.rank(self.context);
         let waiting = waiting.filter(|other| Rank::of(other).compare_merit(own_rank).is_gt());
-        Decision::Keep(waiting.map(|other @ (candidate, ..)| {
+        Decision::Keep(waiting.map(|other| {
             HandOverRefusal {
-                candidate,
+                candidate: other.id,
                 reason: self
                     .refusal_of_escape(&other)
                     .unwrap_or(Reason::AwaitsProof),
@@ -219,9 +224,9 @@ impl<'a> Choice<'a> {
         }))
     }
 
-    fn refusal_of_return(&self, other @ (id, _, vip): &Advertising<'_>) -> Option<Reason> {
+    fn refusal_of_return(&self, other: &Advertising<'_>) -> Option<Reason> {
         let Context { node, now, .. } = *self.context;
-        if self.own.is_ordered_to(*id, now) {
+        if self.own.is_ordered_to(other.id, now) {
             return self.refusal_of_escape(other);
         }
         let delay = self.own.delay_of_return(other, now);
@@ -229,7 +234,7 @@ impl<'a> Choice<'a> {
         delay
             .map(|(_, reason)| reason)
             .or(self.not_ready_reason(other))
-            .or(vip.fitness.not_ready)
+            .or(other.vip.fitness.not_ready)
             .or(expects_better.then_some(Reason::BetterNodeExpected))
     }
 
@@ -241,17 +246,17 @@ impl<'a> Choice<'a> {
     fn alive(&self) -> impl Iterator<Item = Advertising<'a>> {
         let Context { members, now, .. } = *self.context;
         let candidates = members.candidates(self.own.settings.id, now);
-        candidates.filter(move |(_, member, _)| member.is_alive(now))
+        candidates.filter(move |other| other.member.is_alive(now))
     }
 
     fn offer(
         &self,
-        other @ (candidate, ..): &Advertising<'_>,
+        other: &Advertising<'_>,
         cause: Cause,
         hand_over_refusal: Option<Reason>,
     ) -> Decision {
         let Some(reason) = hand_over_refusal else {
-            return Decision::HandOver(Some(*candidate), cause);
+            return Decision::HandOver(Some(other.id), cause);
         };
         let now = self.context.now;
         let delay = self.own.delay_of_return(other, now);
@@ -260,18 +265,18 @@ impl<'a> Choice<'a> {
             u16::try_from(until.since(now).as_secs() + 1).unwrap_or(u16::MAX)
         });
         Decision::Keep(Some(HandOverRefusal {
-            candidate: *candidate,
+            candidate: other.id,
             reason,
             seconds,
         }))
     }
 
-    fn receives_holder(&self, (.., vip): &Advertising<'_>) -> bool {
+    fn receives_holder(&self, other: &Advertising<'_>) -> bool {
         let hold = Holder {
             member: self.context.me,
             term: self.term,
         };
-        vip.reported_holder == Some(hold)
+        other.vip.reported_holder == Some(hold)
     }
 
     /// Why a candidate would not acquire the VIP at once, with all its connections.
@@ -284,11 +289,11 @@ impl<'a> Choice<'a> {
     }
 
     /// The same for a candidate that receives this holder's resignation.
-    fn unable_reason(&self, other @ (_, member, _): &Advertising<'_>) -> Option<Reason> {
+    fn unable_reason(&self, other: &Advertising<'_>) -> Option<Reason> {
         let node = self.context.node;
-        if !member.advertisement().guard_runs {
+        if !other.member.advertisement().guard_runs {
             Some(Reason::GuardStarting)
-        } else if node.transfers.is_sending_to(member) {
+        } else if node.transfers.is_sending_to(other.member) {
             Some(Reason::ConnectionSync)
         } else {
             self.lacks_majority(other).then_some(Reason::NoMajority)
@@ -297,7 +302,8 @@ impl<'a> Choice<'a> {
 
     /// Whether a candidate would get too few votes for a majority now. Always false with `quorum =
     /// "none"`.
-    fn lacks_majority(&self, &(id, member, _): &Advertising<'_>) -> bool {
+    fn lacks_majority(&self, other: &Advertising<'_>) -> bool {
+        let Advertising { id, member, .. } = *other;
         let Context {
             me,
             members,
@@ -324,13 +330,13 @@ impl<'a> Choice<'a> {
         } = *self.context;
         let is_new = self.held_for < node.timing.hang_timeout;
         let mut others = members.advertising(self.own.settings.id);
-        others.any(|other @ (_, member, vip)| {
-            let is_above = (vip.state == VipState::Backup || vip.starting)
+        others.any(|other| {
+            let is_above = (other.vip.state == VipState::Backup || other.vip.starting)
                 && self.own.may_return_to(&other, self.context)
                 && Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
             is_above
-                && member.is_present(now)
-                && (is_new || !member.is_alive(now) || self.awaits_proof(&other))
+                && other.member.is_present(now)
+                && (is_new || !other.member.is_alive(now) || self.awaits_proof(&other))
         })
     }
 }

@@ -98,7 +98,7 @@ impl PathPolicy {
         let is_holder = term.is_some();
         let holder = election::holder(context.members, vip.id, now);
         let holders_listeners = match holder {
-            Some((_, member, _)) => Some(&member.advertisement().extension.listeners),
+            Some(holder) => Some(&holder.member.advertisement().extension.listeners),
             None => term.and(Some(&paths.host.listeners)),
         };
         let grace = term.map_or(GRACE, |_| self.grace(tests));
@@ -184,9 +184,9 @@ impl PathPolicy {
         let mut others = context.members.advertising(vip);
         self.result_of(Some(hold))
             .is_some_and(|view| view.may_serve)
-            || others.any(|(_, member, vip)| {
-                (vip.path_may_serve, vip.reported_holder) == (true, Some(hold))
-                    && member.is_responsive(context.now)
+            || others.any(|other| {
+                (other.vip.path_may_serve, other.vip.reported_holder) == (true, Some(hold))
+                    && other.member.is_responsive(context.now)
             })
     }
 
@@ -222,21 +222,25 @@ impl PathPolicy {
             now, members, node, ..
         } = *context;
         // While a holder serves nothing, the marks record which nodes have been tried.
-        let partly_failing = holder.filter(|&(member, _, vip)| {
-            let term = vip.term;
-            vip.is_marked && self.may_serve(vip.vip, Holder { member, term }, context)
+        let partly_failing = holder.filter(|holder| {
+            let hold = Holder {
+                member: holder.id,
+                term: holder.vip.term,
+            };
+            holder.vip.is_marked && self.may_serve(holder.vip.vip, hold, context)
         });
-        let Some((id, member, _)) = partly_failing else {
+        let Some(holder) = partly_failing else {
             return;
         };
-        let fails_there = |test: Test| Streak::of(member, test.id()).is_some_and(Streak::fails);
+        let fails_there =
+            |test: Test| Streak::of(holder.member, test.id()).is_some_and(Streak::fails);
         for port in tests
             .ports
             .iter()
             .filter(|port| !port.tests().any(fails_there))
         {
             let mut failures = node.paths.failed_checks(members, now);
-            if failures.any(|failure| failure == (id, port.id)) {
+            if failures.any(|failure| failure == (holder.id, port.id)) {
                 self.marks.remove(&port.id);
             }
         }
@@ -330,8 +334,8 @@ impl PathPolicy {
 /// admit only clients, or only the VIP.
 fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Context<'_>) -> bool {
     let mut others = context.members.eligible(vip.id, context.now);
-    others.any(|(_, member, _)| {
-        let theirs = member.advertisement();
+    others.any(|other| {
+        let theirs = other.member.advertisement();
         let state = PortState::of(port, &theirs.abilities, &theirs.extension.listeners);
         // The check of a full port shows nothing about the firewall.
         let is_full =

@@ -111,11 +111,9 @@ fn has_or_claims(member: &Member, vip: VipId) -> bool {
 }
 
 fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool {
-    let member = context.members.get(target);
-    let other =
-        member.and_then(|member| Some((target, member, member.advertised(vip.settings.id)?)));
-    other.is_some_and(|other @ (.., theirs)| {
-        (vip.lead(target), theirs.fitness.not_ready) == (Lead::Equal, None)
+    let other = context.members.advertising_of(target, vip.settings.id);
+    other.is_some_and(|other| {
+        (vip.lead(target), other.vip.fitness.not_ready) == (Lead::Equal, None)
             && vip.may_return_to(&other, context)
             && vip.delay_of_return(&other, context.now).is_none()
     })

@@ -708,9 +708,9 @@ impl VipInstance {
         let own = &self.candidate;
         let rank = self.candidate.rank(context);
         let holder = election::holder(context.members, self.id(), context.now);
-        let reported_holder = holder.map(|(member, _, vip)| Holder {
-            member,
-            term: vip.term,
+        let reported_holder = holder.map(|holder| Holder {
+            member: holder.id,
+            term: holder.vip.term,
         });
         let path = own.path.result_of(reported_holder);
         VipAdvertisement {

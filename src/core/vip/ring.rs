@@ -211,14 +211,14 @@ impl RingView {
         let members = context.members;
         let holders = members
             .holders(vip)
-            .filter(|(.., vip)| !vip.in_ring && (role.holds || role.is_hidden));
+            .filter(|other| !other.vip.in_ring && (role.holds || role.is_hidden));
         let in_ring = members
             .has_ring(vip)
-            .then(|| members.advertising(vip).filter(|(.., vip)| vip.in_ring));
+            .then(|| members.advertising(vip).filter(|other| other.vip.in_ring));
         let mut others = Vec::new();
-        for (id, member, vip) in holders
+        for Advertising { id, member, vip } in holders
             .chain(in_ring.into_iter().flatten())
-            .filter(|(_, member, _)| !member.is_confirmed_dead())
+            .filter(|other| !other.member.is_confirmed_dead())
         {
             let advertisement = member.advertisement();
             let timeout = advertisement.hang_timeout.max(SHORTEST_TIMEOUT) + LATE_RETURN;
@@ -400,17 +400,17 @@ fn peer(
     } else {
         vip.drains() && (role.holds || role.is_hidden)
     };
-    let is_peer = |(id, member, other): &Advertising<'_>| {
+    let is_peer = |peer: &Advertising<'_>| {
         // A node that an operator has drained still counts as the peer, so that the test's result
         // doesn't vanish with a move.
-        let is_working = matches!(other.ineligibility, None | Some(Cause::Drain));
-        member.is_alive(context.now) && is_working && (role.holds || Some(*id) == holder)
+        let is_working = matches!(peer.vip.ineligibility, None | Some(Cause::Drain));
+        peer.member.is_alive(context.now) && is_working && (role.holds || Some(peer.id) == holder)
     };
     let others = is_checked.then(|| context.members.advertising(vip.id))?;
     let best = others
         .filter(is_peer)
-        .max_by_key(|other @ (.., vip)| (vip.ineligibility.is_none(), Rank::of(other)));
-    best.map(|(.., vip)| vip.mac)
+        .max_by_key(|other| (other.vip.ineligibility.is_none(), Rank::of(other)));
+    best.map(|other| other.vip.mac)
 }
 
 /// When any member last received an advertisement of `id`. With that time, a few lost datagrams

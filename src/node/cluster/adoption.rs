@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::setup::{Node, is_held_here};
 use chinthe_config::{Config, ErrorReport, Failure};
-use chinthe_core::{Core, Input, ProbeMethod, Time, VipId};
+use chinthe_core::{Advertising, Core, Input, ProbeMethod, Time, VipId};
 use chinthe_peers::vrrp::{HIGHEST, RESIGNED, VrrpSocket};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_report::admin::{AdoptRequest, AdoptResult};
@@ -241,7 +241,8 @@ impl Adoption {
             );
         }
         if request.undo
-            && let Some((_, other, _)) = core.members().candidates(id, now).next()
+            && let Some(Advertising { member: other, .. }) =
+                core.members().candidates(id, now).next()
         {
             return refusal(
                 &format!("`{}` would take `{name}` again", other.name()),

@@ -460,8 +460,8 @@ impl Search<'_> {
         let others = core
             .members()
             .holders_and_candidates(id, *now)
-            .filter(|(.., vip)| vip.state == VipState::Active);
-        let holders: BTreeSet<_> = others.map(|(member, ..)| member).chain([holder]).collect();
+            .filter(|other| other.vip.state == VipState::Active);
+        let holders: BTreeSet<_> = others.map(|other| other.id).chain([holder]).collect();
         (holders.len() > 1).then(|| Problem::VipConflict {
             vip: configured.name.clone(),
             holders: holders
