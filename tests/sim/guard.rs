@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{
-    self, Guard, GuardAction, GuardVip, GuardedVip, Reached, Report, Reset, VipOrder, VipReport,
+    self, AddressRange, Guard, GuardAction, GuardVip, GuardedVip, InterfaceIndex, Reached, Report,
+    Reset, VipIndex, VipOrder, VipReport,
 };
 use chinthe_core::timing::{FENCE_MARGIN, GUARD_HEARTBEAT, Timing};
 use chinthe_core::{LinkState, Mac, Time, VipId};
@@ -52,7 +53,7 @@ pub(crate) struct GuardProcess {
     /// The action that has begun.
     call: Option<Call>,
     /// The leases that the kernel is renewing: the call, and for each VIP where its address is.
-    renewal: Option<(Call, Vec<(usize, Entry)>)>,
+    renewal: Option<(Call, Vec<(VipIndex, Entry)>)>,
     has_fence: bool,
     /// The kernel has needed so long to open the fence that it stays open after the order has
     /// expired (A4).
@@ -140,9 +141,14 @@ impl GuardProcess {
     }
 
     /// Receives a packet for an address. The socket's buffer is limited, so duplicates are dropped.
-    pub(crate) fn receive(&mut self, address: usize, for_vip: impl Fn(usize) -> guard::GuardEvent) {
+    pub(crate) fn receive(
+        &mut self,
+        address: usize,
+        for_vip: impl Fn(VipIndex) -> guard::GuardEvent,
+    ) {
         let vip = self.addresses.iter().position(|all| all.contains(&address));
         let packet = vip
+            .map(VipIndex)
             .map(for_vip)
             .filter(|packet| !self.packets.contains(packet));
         self.packets.extend(packet);
@@ -151,8 +157,8 @@ impl GuardProcess {
     /// The addresses of VIPs, each with its VIP.
     fn addresses_of(
         &self,
-        vips: impl IntoIterator<Item = usize>,
-    ) -> impl Iterator<Item = (usize, usize)> {
+        vips: impl IntoIterator<Item = VipIndex>,
+    ) -> impl Iterator<Item = (VipIndex, usize)> {
         vips.into_iter().flat_map(|vip| {
             self.addresses[vip]
                 .iter()
@@ -201,7 +207,7 @@ impl GuardProcess {
     }
 
     /// Where the addresses of VIPs belong.
-    fn entries(&self, vips: &[usize]) -> Vec<(usize, Entry)> {
+    fn entries(&self, vips: &[VipIndex]) -> Vec<(VipIndex, Entry)> {
         let entry = |vip: &GuardedVip| {
             if vip.is_hidden {
                 Entry::LoopbackAddress
@@ -353,7 +359,8 @@ impl World {
         let waits = process.waits_for_kernel(&action);
         let ends_at = match &action {
             GuardAction::Pause(time) => now + *time,
-            GuardAction::Ping(_, range) | GuardAction::Probe(_, range, _) => {
+            GuardAction::Ping(_, AddressRange(range))
+            | GuardAction::Probe(_, AddressRange(range), _) => {
                 now + kernel.packet_time * range.len() as u32
             }
             GuardAction::AwaitRenewal => process
@@ -413,14 +420,14 @@ impl World {
         index: usize,
         process: &mut GuardProcess,
         call: Call,
-        leases: &[(usize, Entry)],
+        leases: &[(VipIndex, Entry)],
     ) {
         let now = self.now;
         let machine = &mut self.machines[index];
         if now > call.begins_at {
             machine.record_delay(now);
         }
-        let silent: Vec<(usize, usize)> = match call.action {
+        let silent: Vec<(VipIndex, usize)> = match call.action {
             // These actions are frequent, or are meant to let the kernel answer.
             GuardAction::Report(_)
             | GuardAction::ReadNetworks
@@ -430,7 +437,7 @@ impl World {
             | GuardAction::Probe(..) => Vec::new(),
             GuardAction::InstallFence if process.is_fence_suspended() => Vec::new(),
             _ => process
-                .addresses_of(0..process.guard.vips().len())
+                .addresses_of(VipIndex::all(process.guard.vips()))
                 .filter(|(_, address)| !machine.kernel.answers(*address))
                 .collect(),
         };
@@ -505,7 +512,7 @@ impl World {
     ) {
         let now = self.now;
         let local = self.local(index);
-        let all = 0..process.guard.vips().len();
+        let all = VipIndex::all(process.guard.vips());
         if process.waits_for_kernel(&action) {
             self.trace
                 .note(now, || format!("n{} guard: {action:?}", index + 1));
@@ -540,7 +547,7 @@ impl World {
                 for (_, address) in process.addresses_of(vips) {
                     kernel.set(address, Entry::Address, None, now);
                 }
-                for (vip, addresses) in process.addresses.iter().enumerate() {
+                for (vip, addresses) in VipIndex::enumerate(&process.addresses) {
                     if !addresses
                         .iter()
                         .any(|address| kernel.has(*address, Entry::Address))
@@ -634,7 +641,7 @@ impl World {
                 .for_each(|(_, address)| self.announce(index, address)),
             GuardAction::ReadAnswers => process.read_packets(local),
             // The first range stands for all addresses of the VIP.
-            GuardAction::Probe(vip, range, target)
+            GuardAction::Probe(vip, AddressRange(range), target)
                 if range.start == 0 && self.machines[index].link =>
             {
                 self.traffic.broadcasts += usize::from(target.is_broadcast);
@@ -648,7 +655,9 @@ impl World {
                     }
                 }
             }
-            GuardAction::Probe(_, range, _) if range.start == 0 => self.record_loss("probe"),
+            GuardAction::Probe(_, AddressRange(range), _) if range.start == 0 => {
+                self.record_loss("probe");
+            }
             GuardAction::ReadNetworks => self.read_networks(index, process),
             GuardAction::Ask(interface, machines) => {
                 let machine = &self.machines[index];
@@ -704,13 +713,14 @@ impl World {
         if self.common.watches_neighbours && machine.link {
             // The neighbour sends ARP requests of its own.
             if machine.reaches_neighbours {
-                process
-                    .guard
-                    .handle(guard::GuardEvent::Heard(0, NEIGHBOUR, NEIGHBOUR_MAC), local);
+                process.guard.handle(
+                    guard::GuardEvent::Heard(InterfaceIndex(0), NEIGHBOUR, NEIGHBOUR_MAC),
+                    local,
+                );
             }
             networks.push(guard::Network {
-                interface: 0,
-                vips: (0..process.guard.vips().len()).collect(),
+                interface: InterfaceIndex(0),
+                vips: VipIndex::all(process.guard.vips()).collect(),
                 gateways: Some(Vec::from_iter(machine.reaches_gateway.map(|_| GATEWAY))),
                 neighbours: vec![(NEIGHBOUR, Some(NEIGHBOUR_MAC))],
             });
@@ -745,7 +755,7 @@ impl World {
         &mut self,
         index: usize,
         process: &GuardProcess,
-        vips: impl IntoIterator<Item = usize>,
+        vips: impl IntoIterator<Item = VipIndex>,
         decided_at: Time,
     ) {
         let local = self.local(index);
@@ -781,8 +791,8 @@ impl World {
         &mut self,
         index: usize,
         process: &mut GuardProcess,
-        leases: &[(usize, Entry)],
-    ) -> Vec<usize> {
+        leases: &[(VipIndex, Entry)],
+    ) -> Vec<VipIndex> {
         if self.refuses(index, process, Request::AddAddress) {
             return leases.iter().map(|(vip, _)| *vip).collect();
         }
@@ -805,7 +815,7 @@ impl World {
         &mut self,
         index: usize,
         process: &mut GuardProcess,
-        mut vips: Vec<usize>,
+        mut vips: Vec<VipIndex>,
         entry: Entry,
     ) {
         if !self.refuses(index, process, Request::RemoveAddress) {
@@ -827,7 +837,7 @@ impl World {
         &mut self,
         index: usize,
         process: &mut GuardProcess,
-        vips: &[usize],
+        vips: &[VipIndex],
         decided_at: Time,
     ) {
         let now = self.now;
@@ -882,7 +892,7 @@ impl World {
                 .handle(guard::GuardEvent::RingRulesRefused, local);
         }
         process.ring_rules = process.needed_ring_rules().collect();
-        for (vip, address) in process.addresses_of(0..process.ring_rules.len()) {
+        for (vip, address) in process.addresses_of(VipIndex::all(&process.ring_rules)) {
             let (is_hidden, _) = process.ring_rules[vip];
             self.machines[index].kernel.set(
                 address,
@@ -903,7 +913,7 @@ impl World {
         } else {
             LinkState::Down
         };
-        for vip in 0..process.guard.vips().len() {
+        for vip in VipIndex::all(process.guard.vips()) {
             if has_changed {
                 let report = VipReport::Link {
                     state,

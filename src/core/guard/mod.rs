@@ -9,6 +9,7 @@
 //! Periodic work follows the renewal of the leases, the guard's *tick*, so that an idle guard wakes
 //! rarely.
 
+mod index;
 mod protocol;
 mod reachability;
 mod ring;
@@ -17,7 +18,6 @@ mod vip;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::ops::Range;
 use std::time::Duration;
 
 use crate::model::timing::{GUARD_HEARTBEAT, HOLD_RENEWAL, LEASE_RENEWAL, Timing};
@@ -26,6 +26,7 @@ use crate::model::{Mac, Resignation, Time, VipId};
 use self::spread_check::{RingPackets, SpreadCheck};
 use self::vip::Hold;
 
+pub use self::index::{AddressRange, InterfaceIndex, VipIndex};
 pub use self::protocol::{
     GuardVip, Inherited, InheritedHold, Part, ProbeTarget, Reached, Report, Reset, VipOrder,
     VipReport,
@@ -51,7 +52,7 @@ const ADDRESSES_PER_READ: usize = 16;
 /// probes stay unanswered in one of fifty million cases.
 const REPETITIONS_OF_LAST_PROBES: usize = 6;
 
-/// Something that has happened to the guard. VIPs are given by their index in [`Guard::vips`].
+/// Something that has happened to the guard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuardEvent {
     /// The daemon's orders from one packet have arrived.
@@ -61,37 +62,37 @@ pub enum GuardEvent {
     /// The guard has read all orders and packets, and can now do the work whose time has come.
     Deadline,
     /// The kernel has finished the last action. The list has the VIPs for which it failed.
-    Finished(Vec<usize>),
+    Finished(Vec<VipIndex>),
     /// The kernel has finished [`GuardAction::Renew`]. The list has the VIPs for which it failed.
-    Renewed(Vec<usize>),
+    Renewed(Vec<VipIndex>),
     /// The kernel refuses the rules for hidden VIPs.
     RingRulesRefused,
     /// A check has found the fence of a VIP open (true) or closed.
-    FenceChecked(usize, bool),
+    FenceChecked(VipIndex, bool),
     /// The previous guard process has left a hidden VIP on the loopback interface.
-    WasDraining(usize),
+    WasDraining(VipIndex),
     /// The interface of a VIP lacks one of its addresses.
-    AddressMissing(usize),
+    AddressMissing(VipIndex),
     /// A VIP has to be announced again: its interface has another MAC address, or can now have more
     /// of the VIP's addresses, for example because IPv6 was switched on.
-    InterfaceChanged(usize),
+    InterfaceChanged(VipIndex),
     /// Another machine has announced a VIP, or has answered a probe.
-    Claimed(usize, Mac),
+    Claimed(VipIndex, Mac),
     /// Another machine has probed a VIP.
-    Probed(usize, Mac),
+    Probed(VipIndex, Mac),
     /// An address of a VIP has answered an ICMP echo request.
-    EchoReply(usize),
+    EchoReply(VipIndex),
 
     /// The daemon has sent the MAC addresses of the other nodes.
     Nodes(BTreeSet<Mac>),
     /// Another node reaches this machine on the network of an interface.
-    TryNeighbour(usize, IpAddr),
+    TryNeighbour(InterfaceIndex, IpAddr),
     /// An ARP or ND packet has arrived on an interface, from an address that is not a VIP.
-    Heard(usize, IpAddr, Mac),
+    Heard(InterfaceIndex, IpAddr, Mac),
     /// The result of [`GuardAction::ReadNetworks`].
     Networks(Vec<Network>),
     /// The result of [`GuardAction::CheckSpreading`] for a VIP and its peer.
-    SpreadingChecked(usize, Mac, Reached),
+    SpreadingChecked(VipIndex, Mac, Reached),
     /// This node has passed packets on in a ring since the last renewal.
     PassedOn {
         /// The IP version of the packets.
@@ -120,64 +121,64 @@ pub enum GuardAction {
     /// VIPs that don't drain from the loopback interface. The process exits if the kernel refuses
     /// that. [`GuardEvent::AddressMissing`] follows for each inherited hold whose addresses are
     /// gone.
-    RemoveLeftovers(Vec<usize>),
+    RemoveLeftovers(Vec<VipIndex>),
     /// Adds the addresses of VIPs to their interfaces, or to the loopback interface if they drain.
     /// [`GuardEvent::Finished`] follows.
-    AddAddresses(Vec<usize>),
+    AddAddresses(Vec<VipIndex>),
     /// Removes VIPs from their interfaces. [`GuardEvent::Finished`] follows.
-    RemoveAddresses(Vec<usize>),
+    RemoveAddresses(Vec<VipIndex>),
     /// Removes VIPs from the loopback interface. [`GuardEvent::Finished`] follows.
-    RemoveFromLoopback(Vec<usize>),
+    RemoveFromLoopback(Vec<VipIndex>),
     /// Starts to renew the firewall rules for hidden VIPs, and the fence and address lifetimes of
     /// these VIPs. Unless the list is empty, [`GuardEvent::Renewed`] follows, and
     /// [`GuardEvent::FenceChecked`] for each held VIP.
-    Renew(Vec<usize>),
+    Renew(Vec<VipIndex>),
     /// Waits for [`GuardEvent::Renewed`].
     AwaitRenewal,
     /// Adapts the rules for hidden VIPs to [`GuardedVip::needs_hiding`] and
     /// [`GuardedVip::needs_ring_rules`].
     UpdateRingRules,
     /// Resets the TCP connections of all programs at the addresses of VIPs.
-    ResetConnections(Vec<usize>),
+    ResetConnections(Vec<VipIndex>),
     /// Starts to reset the connections that [`GuardedVip::applicable`] leaves of the order, and
     /// reports [`VipReport::Connections`].
-    CountConnections(usize, Reset),
+    CountConnections(VipIndex, Reset),
 
     /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`] and
     /// [`GuardedVip::is_fence_suspended`].
     InstallFence,
     /// Adds VIPs to the fence, and lets their packets pass for [`GuardedVip::fence_open_for`].
-    OpenFence(Vec<usize>),
+    OpenFence(Vec<VipIndex>),
     /// Keeps the fence of VIPs open for at least [`GuardedVip::fence_open_for`], or opens it again.
     /// This must never shorten the time: beacons extend it too, and the guard may not know of the
     /// latest ones.
-    ExtendFence(Vec<usize>),
+    ExtendFence(Vec<VipIndex>),
     /// Lets the kernel drop all packets from and to VIPs.
-    CloseFence(Vec<usize>),
+    CloseFence(Vec<VipIndex>),
     /// Removes the fence around VIPs whose addresses are gone.
-    RemoveFence(Vec<usize>),
+    RemoveFence(Vec<VipIndex>),
     /// Removes the whole fence for good.
     UninstallFence,
 
     /// Announces VIPs by gratuitous ARP or ND, and reports [`VipReport::Announced`] for each. The
     /// flag is true for the first announcement of a hold.
-    Announce(Vec<(usize, bool)>),
+    Announce(Vec<(VipIndex, bool)>),
     /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard as
     /// events.
     ReadAnswers,
     /// Sends ICMP echo requests to a range of a VIP's addresses.
-    Ping(usize, Range<usize>),
+    Ping(VipIndex, AddressRange),
     /// Sends ARP or ND probes for a range of a VIP's addresses.
-    Probe(usize, Range<usize>, ProbeTarget),
+    Probe(VipIndex, AddressRange, ProbeTarget),
     /// Passes the ARP packets of other machines to the guard, and then [`GuardEvent::Networks`].
     ReadNetworks,
     /// Starts to read the kernel's routes and neighbours again.
     ReadRoutes,
     /// Sends ARP or ND requests on an interface: by unicast to those machines that have a MAC address.
-    Ask(usize, Vec<(IpAddr, Option<Mac>)>),
+    Ask(InterfaceIndex, Vec<(IpAddr, Option<Mac>)>),
     /// Renews the spreading rules, and sends the datagrams of the spread check for VIPs to their
     /// peers. [`GuardEvent::SpreadingChecked`] follows, with the replies since the round before.
-    CheckSpreading(Vec<(usize, Mac)>),
+    CheckSpreading(Vec<(VipIndex, Mac)>),
     /// Sends resignations to the other nodes, in the daemon's name.
     Resign(Vec<Resignation>),
     /// Waits for this time.
@@ -192,49 +193,49 @@ pub enum GuardAction {
 enum PlannedStep {
     Act(GuardAction),
     /// Probes a VIP. The time comes from the daemon's order, and the report repeats it.
-    Probe(usize, ProbeTarget, Time),
-    ReportProbed(usize, Time),
+    Probe(VipIndex, ProbeTarget, Time),
+    ReportProbed(VipIndex, Time),
     Announce,
     Renew,
     /// Runs the rounds of the reachability check and of the spread check that are due.
     Check,
     /// Continues or ends the inherited holds, after the kernel has added their addresses.
-    Inherited(Vec<usize>),
+    Inherited(Vec<VipIndex>),
     Start(Vec<NewHold>),
-    OpenFence(Vec<usize>),
-    FenceOpened(Vec<usize>),
+    OpenFence(Vec<VipIndex>),
+    FenceOpened(Vec<VipIndex>),
     /// Suspends (true) or resumes the fence of all VIPs on the interface of this one.
-    SuspendFence(usize, bool),
-    ExtendFence(Vec<usize>),
-    AddAddresses(Vec<usize>),
+    SuspendFence(VipIndex, bool),
+    ExtendFence(Vec<VipIndex>),
+    AddAddresses(Vec<VipIndex>),
     AddressesAdded {
-        vips: Vec<usize>,
-        drained: Vec<usize>,
+        vips: Vec<VipIndex>,
+        drained: Vec<VipIndex>,
     },
-    Confirm(Vec<usize>),
-    ReportRefused(Vec<usize>),
+    Confirm(Vec<VipIndex>),
+    ReportRefused(Vec<VipIndex>),
     /// Releases VIPs. The flag is true if the VIP drains, so that its open connections continue.
-    Release(BTreeMap<usize, bool>),
-    AddToLoopback(Vec<usize>),
+    Release(BTreeMap<VipIndex, bool>),
+    AddToLoopback(Vec<VipIndex>),
     /// Puts released VIPs on the loopback interface, without a ring.
-    Hide(Vec<usize>),
+    Hide(Vec<VipIndex>),
     /// Resets the connections of all VIPs on the loopback interface.
     Reset,
-    Unhide(Vec<usize>),
-    EndDraining(Vec<usize>),
+    Unhide(Vec<VipIndex>),
+    EndDraining(Vec<VipIndex>),
     RemovedFromLoopback,
     EndOverdueHolds,
-    Remove(Vec<usize>, RemovalReason),
+    Remove(Vec<VipIndex>, RemovalReason),
     /// Reports VIPs after their addresses were removed. Each comes with the term of the hold that
     /// has ended.
-    Removed(Vec<(usize, Option<u32>)>, RemovalReason),
+    Removed(Vec<(VipIndex, Option<u32>)>, RemovalReason),
     Exit,
 }
 
 /// A hold that the daemon has ordered, and that has not begun.
 #[derive(Debug, Clone, Copy)]
 struct NewHold {
-    vip: usize,
+    vip: VipIndex,
     until: Time,
     term: u32,
 }
@@ -260,17 +261,17 @@ enum RemovalReason {
 pub struct Guard {
     timing: Timing,
     vips: Vec<GuardedVip>,
-    positions: BTreeMap<VipId, usize>,
+    positions: BTreeMap<VipId, VipIndex>,
     /// Actions that are decided already. They are carried out before the next step is taken.
     actions: VecDeque<GuardAction>,
     steps: VecDeque<PlannedStep>,
     /// The VIPs for which the kernel has refused the last action. The next step reads them.
-    refused: Vec<usize>,
+    refused: Vec<VipIndex>,
     /// When the guard began to work or last sent a heartbeat; `None` while it is idle.
     busy_since: Option<Time>,
     renewal_due: Time,
     /// The renewal that the kernel has not finished: when it began, and its VIPs.
-    renewal: Option<(Time, Vec<usize>)>,
+    renewal: Option<(Time, Vec<VipIndex>)>,
     /// The checks run with the first renewal from this time on.
     checks_due: Time,
     /// When the new peers of the spread check get a round before the next tick.
@@ -288,7 +289,9 @@ impl Guard {
     pub fn new(vips: Vec<GuardVip>, timing: Timing, now: Time) -> Self {
         let mut guard = Self {
             timing,
-            positions: vips.iter().map(|vip| vip.id).zip(0..).collect(),
+            positions: VipIndex::enumerate(&vips)
+                .map(|(at, vip)| (vip.id, at))
+                .collect(),
             vips: vips
                 .into_iter()
                 .map(|vip| GuardedVip::new(vip, now + timing.shortest_lease(), now))
@@ -334,7 +337,7 @@ impl Guard {
     /// Whether this node takes part in the spread check of a VIP. The check's datagrams bypass the
     /// host's firewall. So while that drops the packets of a ring, the check has to fail: the old
     /// holder then resets the connections that would hang.
-    pub fn checks_spreading(&self, vip: usize) -> bool {
+    pub fn checks_spreading(&self, vip: VipIndex) -> bool {
         let drops_packets = self.ring_packets.into_iter().any(RingPackets::are_dropped);
         self.vips[vip].config.is_all_active || !drops_packets
     }
@@ -641,7 +644,7 @@ impl Guard {
                 );
             }
             PlannedStep::Announce => {
-                let vips = self.vips.iter_mut().enumerate();
+                let vips = VipIndex::enumerate(&mut self.vips);
                 let due = vips
                     .filter_map(|(at, vip)| Some((at, vip.take_announcement(now)?)))
                     .collect();
@@ -731,14 +734,14 @@ impl Guard {
         }
     }
 
-    fn probe(&mut self, vip: usize, target: ProbeTarget, requested_at: Time, now: Time) {
+    fn probe(&mut self, vip: VipIndex, target: ProbeTarget, requested_at: Time, now: Time) {
         let count = self.vips[vip].config.addresses.len();
         let ranges = (0..count)
             .step_by(ADDRESSES_PER_ACTION)
             .map(|at| at..count.min(at + ADDRESSES_PER_ACTION));
         let probes = ranges
             .clone()
-            .map(|range| PlannedStep::Act(GuardAction::Probe(vip, range, target)));
+            .map(|range| PlannedStep::Act(GuardAction::Probe(vip, AddressRange(range), target)));
         // The daemon chooses the number of probes by the measured packet loss, but a loss that has
         // just begun isn't measured yet. And a holder whose daemon is late answers no query. So
         // each probe for a known holder is repeated by unicast, less often if the guard has many
@@ -756,7 +759,7 @@ impl Guard {
         let repeated = (0..repetitions.min(ADDRESSES_PER_ACTION / self.vips.len())).map(|_| {
             PlannedStep::Act(GuardAction::Probe(
                 vip,
-                0..count.min(1),
+                AddressRange(0..count.min(1)),
                 ProbeTarget {
                     is_broadcast: false,
                     ..target
@@ -769,7 +772,9 @@ impl Guard {
                 .chain([PlannedStep::ReportProbed(vip, requested_at)]),
         );
         if self.vips[vip].take_ping(now) {
-            self.then(ranges.map(|range| PlannedStep::Act(GuardAction::Ping(vip, range))));
+            self.then(
+                ranges.map(|range| PlannedStep::Act(GuardAction::Ping(vip, AddressRange(range)))),
+            );
         }
     }
 
@@ -816,7 +821,7 @@ impl Guard {
         }
     }
 
-    fn suspend_fence(&mut self, vip: usize, is_suspended: bool) {
+    fn suspend_fence(&mut self, vip: VipIndex, is_suspended: bool) {
         if self.vips[vip].is_fence_suspended == is_suspended {
             return;
         }
@@ -854,7 +859,7 @@ impl Guard {
         }
     }
 
-    fn continue_inherited(&mut self, vips: &[usize], now: Time) {
+    fn continue_inherited(&mut self, vips: &[VipIndex], now: Time) {
         let refused = std::mem::take(&mut self.refused);
         let continued = without(&self.held(vips, now), &refused);
         let lost = without(vips, &continued);
@@ -908,7 +913,7 @@ impl Guard {
         }
     }
 
-    fn add_addresses(&mut self, vips: Vec<usize>) {
+    fn add_addresses(&mut self, vips: Vec<VipIndex>) {
         let drained = self.stop_draining(&vips);
         // Install the ring's rules before the addresses. Packets of the old holder's connections
         // arrive as early as those of new clients, and have to be passed on.
@@ -919,7 +924,7 @@ impl Guard {
         ]);
     }
 
-    fn finish_start(&mut self, vips: &[usize], drained: Vec<usize>) {
+    fn finish_start(&mut self, vips: &[VipIndex], drained: Vec<VipIndex>) {
         let refused = std::mem::take(&mut self.refused);
         let added = without(vips, &refused);
         // `then` puts steps at the front of the queue, so the following groups run in reverse
@@ -936,7 +941,7 @@ impl Guard {
         ]);
     }
 
-    fn release(&mut self, released: &BTreeMap<usize, bool>, now: Time) {
+    fn release(&mut self, released: &BTreeMap<VipIndex, bool>, now: Time) {
         for (at, drain) in released {
             let vip = &mut self.vips[*at];
             vip.hidden_until = Time::ZERO;
@@ -951,7 +956,7 @@ impl Guard {
                 vip.is_hidden |= drain;
             }
         }
-        let vips: Vec<usize> = released.keys().copied().collect();
+        let vips: Vec<VipIndex> = released.keys().copied().collect();
         let (draining, others) = vips.iter().partition(|vip| released[*vip]);
         self.then([
             // The rules hide a hidden VIP before the loopback interface has it.
@@ -966,14 +971,14 @@ impl Guard {
 
     /// Clears the draining flag of these VIPs, and returns those that had it. Their addresses are
     /// still on the loopback interface.
-    fn stop_draining(&mut self, vips: &[usize]) -> Vec<usize> {
+    fn stop_draining(&mut self, vips: &[VipIndex]) -> Vec<VipIndex> {
         vips.iter()
             .copied()
             .filter(|vip| std::mem::take(&mut self.vips[*vip].is_hidden))
             .collect()
     }
 
-    fn remove_from_loopback(&mut self, vips: Vec<usize>) {
+    fn remove_from_loopback(&mut self, vips: Vec<VipIndex>) {
         if !vips.is_empty() {
             self.then([
                 PlannedStep::Act(GuardAction::RemoveFromLoopback(vips)),
@@ -984,7 +989,7 @@ impl Guard {
     }
 
     /// Ends the holds of VIPs, and removes their addresses.
-    fn remove(&mut self, vips: Vec<usize>, reason: RemovalReason, now: Time) {
+    fn remove(&mut self, vips: Vec<VipIndex>, reason: RemovalReason, now: Time) {
         if vips.is_empty() {
             return;
         }
@@ -1030,7 +1035,7 @@ impl Guard {
 
     /// Returns the VIPs whose addresses the kernel has refused to remove, and notes that it can
     /// keep them until their leases end.
-    fn take_lingering(&mut self, now: Time) -> Vec<usize> {
+    fn take_lingering(&mut self, now: Time) -> Vec<VipIndex> {
         self.refused.iter().for_each(|vip| {
             self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease());
         });
@@ -1042,7 +1047,7 @@ impl Guard {
     /// may take it over yet.
     fn finish_removal(
         &mut self,
-        mut ended: Vec<(usize, Option<u32>)>,
+        mut ended: Vec<(VipIndex, Option<u32>)>,
         reason: RemovalReason,
         now: Time,
     ) {
@@ -1053,7 +1058,7 @@ impl Guard {
         {
             self.actions.push_back(GuardAction::UpdateRingRules);
         }
-        let all: Vec<usize> = ended.iter().map(|(vip, _)| *vip).collect();
+        let all: Vec<VipIndex> = ended.iter().map(|(vip, _)| *vip).collect();
         // Keep the fence of a VIP whose address may still be on the loopback interface, after an
         // earlier removal has failed.
         let lingering = self.all(|vip| vip.lingers_until.is_some() && !vip.is_hidden);
@@ -1140,21 +1145,21 @@ impl Guard {
         }
     }
 
-    fn report(&mut self, vip: usize, report: VipReport) {
+    fn report(&mut self, vip: VipIndex, report: VipReport) {
         self.actions.push_back(GuardAction::Report(Report::Vip(
             self.vips[vip].config.id,
             report,
         )));
     }
 
-    fn all(&self, is_wanted: impl Fn(&GuardedVip) -> bool) -> Vec<usize> {
-        (0..self.vips.len())
+    fn all(&self, is_wanted: impl Fn(&GuardedVip) -> bool) -> Vec<VipIndex> {
+        VipIndex::all(&self.vips)
             .filter(|vip| is_wanted(&self.vips[*vip]))
             .collect()
     }
 
     /// The VIPs among `vips` whose holds have not expired.
-    fn held(&self, vips: &[usize], now: Time) -> Vec<usize> {
+    fn held(&self, vips: &[VipIndex], now: Time) -> Vec<VipIndex> {
         vips.iter()
             .copied()
             .filter(|vip| self.vips[*vip].is_held(now))
@@ -1162,7 +1167,7 @@ impl Guard {
     }
 }
 
-fn without(vips: &[usize], others: &[usize]) -> Vec<usize> {
+fn without(vips: &[VipIndex], others: &[VipIndex]) -> Vec<VipIndex> {
     vips.iter()
         .copied()
         .filter(|vip| !others.contains(vip))
@@ -1214,8 +1219,8 @@ mod tests {
             ]),
             [
                 GuardAction::UpdateRingRules,
-                GuardAction::Renew(vec![0]),
-                GuardAction::Announce(vec![(0, false)])
+                GuardAction::Renew(vec![VipIndex(0)]),
+                GuardAction::Announce(vec![(VipIndex(0), false)])
             ]
         );
     }
@@ -1231,9 +1236,9 @@ mod tests {
                 opens_fence: false,
             })
         };
-        let closed = || GuardEvent::FenceChecked(0, false);
+        let closed = || GuardEvent::FenceChecked(VipIndex(0), false);
         for repair in [
-            GuardEvent::FenceChecked(0, true),
+            GuardEvent::FenceChecked(VipIndex(0), true),
             order(VipOrder::Release { drain: false }),
         ] {
             let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, Time::ZERO);

@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::GuardAction;
+use super::index::{InterfaceIndex, VipIndex};
 use super::protocol::{GuardVip, Report, VipReport};
 use super::vip::GuardedVip;
 use crate::model::{Mac, Time, VipId};
@@ -43,9 +44,9 @@ const MAX_KNOWN: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     /// The guard process's number for the interface.
-    pub interface: usize,
+    pub interface: InterfaceIndex,
     /// The VIPs on the interface.
-    pub vips: Vec<usize>,
+    pub vips: Vec<VipIndex>,
     /// The gateways of its routes. `None` until the routes have been read.
     pub gateways: Option<Vec<IpAddr>>,
     /// The entries of the kernel's neighbour table.
@@ -56,7 +57,7 @@ pub struct Network {
 /// gateways.
 #[derive(Debug, Clone, Default)]
 pub struct ReachabilityWatch {
-    interfaces: BTreeMap<usize, Reachability>,
+    interfaces: BTreeMap<InterfaceIndex, Reachability>,
     /// The MAC addresses of the cluster's nodes.
     nodes: BTreeSet<Mac>,
     /// What was last reported to the daemon about the gateways of each VIP.
@@ -73,7 +74,10 @@ impl ReachabilityWatch {
     }
 
     /// The machines on an interface from which packets have arrived, with their MAC addresses.
-    pub fn machines(&self, interface: usize) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
+    pub fn machines(
+        &self,
+        interface: InterfaceIndex,
+    ) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let interface = self.interfaces.get(&interface).into_iter();
         let known = interface.flat_map(|interface| &interface.known);
         known
@@ -91,7 +95,7 @@ impl ReachabilityWatch {
 
     /// Adds a machine that another node reaches to those that the guard asks, and starts the next
     /// round at once.
-    pub(super) fn try_neighbour(&mut self, interface: usize, address: IpAddr, now: Time) {
+    pub(super) fn try_neighbour(&mut self, interface: InterfaceIndex, address: IpAddr, now: Time) {
         self.interfaces
             .entry(interface)
             .or_default()
@@ -100,7 +104,13 @@ impl ReachabilityWatch {
     }
 
     /// Records an ARP or ND packet from the machine at `address`, which is not a VIP.
-    pub(super) fn record_packet(&mut self, interface: usize, address: IpAddr, mac: Mac, now: Time) {
+    pub(super) fn record_packet(
+        &mut self,
+        interface: InterfaceIndex,
+        address: IpAddr,
+        mac: Mac,
+        now: Time,
+    ) {
         let interface = self.interfaces.entry(interface).or_default();
         if let Some(gateway) = interface.gateways.get_mut(&address) {
             gateway.answer = Some((now, mac));
@@ -449,10 +459,10 @@ mod tests {
     #[test]
     fn nodes_of_the_cluster_do_not_count() {
         let mut watch = ReachabilityWatch::default();
-        watch.record_packet(0, CLIENT, MAC, Time::ZERO);
+        watch.record_packet(InterfaceIndex(0), CLIENT, MAC, Time::ZERO);
         watch.set_nodes([MAC].into(), Time::ZERO);
-        watch.record_packet(0, GATEWAY, MAC, Time::ZERO);
-        assert!(watch.interfaces[&0].known.is_empty());
+        watch.record_packet(InterfaceIndex(0), GATEWAY, MAC, Time::ZERO);
+        assert!(watch.interfaces[&InterfaceIndex(0)].known.is_empty());
     }
 
     #[test]

@@ -124,7 +124,7 @@ fn in_both_families(networks: &[&str], service: &Service) -> Vec<String> {
         .any(|listener| listener.address.is_ipv6())
         || service.options.get(key::SERVICE_ACCEPT_PROXY).is_some();
     let lacks_ipv6 = has_ipv6_clients && !networks.contains(&"::/0");
-    let incomplete = if lacks_ipv6 { &networks[..] } else { &[] };
+    let incomplete = if lacks_ipv6 { networks } else { &[] };
     let ipv6 = incomplete
         .iter()
         .filter_map(|network| ipv6_parts(network))

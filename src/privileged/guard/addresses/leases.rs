@@ -14,7 +14,7 @@ use crate::guard::reporter::{KernelError, Reporter};
 use crate::netlink::requests::task_result;
 use chinthe_config::Route;
 use chinthe_core::Mac;
-use chinthe_core::guard::{Guard, GuardEvent, Part, Report};
+use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Part, Report, VipIndex};
 
 /// Adds, renews and removes addresses, and passes the results to the guard.
 pub(crate) struct Leases {
@@ -56,11 +56,16 @@ impl Leases {
         }
     }
 
-    pub(crate) fn addresses(&self, vip: usize) -> &[IpAddr] {
+    pub(crate) fn addresses(&self, vip: VipIndex) -> &[IpAddr] {
         &self.vips[vip].addresses
     }
 
-    pub(crate) async fn add(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) async fn add(
+        &mut self,
+        vips: &[VipIndex],
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
         let batch = self.lease(vips, guard, interfaces);
         self.apply("add", batch, guard, interfaces).await;
         // Wait until the last new IPv6 address has its local route. If the VIP were announced
@@ -74,7 +79,7 @@ impl Leases {
     }
 
     /// Starts to renew the leases of these VIPs. The guard's loop continues while the kernel works.
-    pub(crate) fn renew(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) fn renew(&mut self, vips: &[VipIndex], guard: &mut Guard, interfaces: &Interfaces) {
         if vips.is_empty() {
             self.report_route(None);
         } else {
@@ -102,7 +107,7 @@ impl Leases {
     }
 
     /// Builds the batch that adds the addresses and routes of these VIPs, or renews their leases.
-    fn lease(&mut self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
+    fn lease(&mut self, vips: &[VipIndex], guard: &mut Guard, interfaces: &Interfaces) -> Batch {
         let mut batch = Batch::with_lease(guard.timing().lease());
         if let Some(routed) = vips.iter().find(|vip| guard.vips()[**vip].config.is_routed) {
             tunnel::lease_anchor(&mut batch, interfaces.of(*routed).index());
@@ -156,7 +161,12 @@ impl Leases {
         batch
     }
 
-    pub(crate) async fn remove(&self, vips: &[usize], guard: &mut Guard, interfaces: &Interfaces) {
+    pub(crate) async fn remove(
+        &self,
+        vips: &[VipIndex],
+        guard: &mut Guard,
+        interfaces: &Interfaces,
+    ) {
         let mut batch = Batch::default();
         for vip in vips {
             self.routes
@@ -180,7 +190,7 @@ impl Leases {
 
     pub(crate) async fn remove_from_loopback(
         &self,
-        vips: &[usize],
+        vips: &[VipIndex],
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) {
@@ -216,7 +226,7 @@ impl Leases {
     /// on `lo` of VIPs that no longer drain, and former addresses.
     pub(crate) async fn remove_stale_addresses(
         &self,
-        vips: &[usize],
+        vips: &[VipIndex],
         guard: &mut Guard,
         interfaces: &Interfaces,
     ) -> Result<(), KernelError> {
@@ -255,7 +265,7 @@ impl Leases {
         // ran, so another node may have taken it. Skip that after a reload that has changed
         // addresses, because the new ones are not there yet.
         if self.former_addresses.is_empty() {
-            for vip in 0..guard.vips().len() {
+            for vip in VipIndex::all(guard.vips()) {
                 if !all
                     .iter()
                     .any(|found| guard.vips()[vip].config.addresses.contains(&found.ip))
@@ -298,7 +308,7 @@ impl Leases {
     /// addresses are missing or have to move.
     pub(crate) async fn follow_interface(
         &self,
-        at: usize,
+        at: InterfaceIndex,
         update: &Update,
         guard: &mut Guard,
         interfaces: &Interfaces,
@@ -365,13 +375,13 @@ impl Lease {
 }
 
 /// The VIPs that have one of the refused addresses.
-fn vips_with(refused: &Refusals, guard: &Guard) -> Vec<usize> {
-    let has_one = |vip: &usize| {
+fn vips_with(refused: &Refusals, guard: &Guard) -> Vec<VipIndex> {
+    let has_one = |vip: &VipIndex| {
         guard.vips()[*vip]
             .config
             .addresses
             .iter()
             .any(|own| refused.contains_key(own))
     };
-    (0..guard.vips().len()).filter(has_one).collect()
+    VipIndex::all(guard.vips()).filter(has_one).collect()
 }

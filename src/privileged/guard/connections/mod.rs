@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use self::sockets::Sockets;
 use crate::guard::reporter::Reporter;
 use crate::netlink::requests::task_result;
-use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipReport};
+use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipIndex, VipReport};
 
 /// The report for each VIP, and the first error.
 type Counts = (Vec<Report>, io::Result<()>);
@@ -21,7 +21,7 @@ type Counts = (Vec<Report>, io::Result<()>);
 pub(crate) struct Connections {
     /// The resets that wait for the thread, by VIP. The thread reads the sockets once for all of
     /// them.
-    ordered: BTreeMap<usize, Reset>,
+    ordered: BTreeMap<VipIndex, Reset>,
     pub(super) daemon_user: Option<u32>,
     running: Option<JoinHandle<Counts>>,
     /// An error was reported already. Later ones are not, because the same error would repeat each
@@ -30,7 +30,7 @@ pub(crate) struct Connections {
 }
 
 impl Connections {
-    pub(crate) fn order(&mut self, vip: usize, reset: Reset) {
+    pub(crate) fn order(&mut self, vip: VipIndex, reset: Reset) {
         *self.ordered.entry(vip).or_default() |= reset;
     }
 
@@ -66,7 +66,7 @@ impl Connections {
 }
 
 /// Resets the connections of all programs at some VIPs, also those of the proxy, and waits for that.
-pub(crate) fn reset_all(chosen: &[usize], vips: &[GuardedVip]) {
+pub(crate) fn reset_all(chosen: &[VipIndex], vips: &[GuardedVip]) {
     let orders = chosen
         .iter()
         .map(|vip| (vips[*vip].config.clone(), Reset::PROGRAMS));

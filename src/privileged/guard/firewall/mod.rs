@@ -30,7 +30,7 @@ use crate::guard::reporter::Reporter;
 use crate::launcher::channel::async_socket;
 use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report};
+use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report, VipIndex};
 use chinthe_wire::beacon;
 
 /// How often the guard tries to install the fence in a row. An attempt fails if an interface
@@ -76,7 +76,10 @@ impl Firewall {
     /// Installs the whole fence: around the VIPs that this node holds, and open until the holds
     /// end.
     pub(crate) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
-        let suspended = vips.iter().position(GuardedVip::is_fence_suspended);
+        let suspended = vips
+            .iter()
+            .position(GuardedVip::is_fence_suspended)
+            .map(VipIndex);
         let without_beacons = suspended.map(|vip| interfaces.of(vip).name.clone());
         if self.without_beacons != without_beacons {
             let describe =
@@ -114,7 +117,7 @@ impl Firewall {
     pub(crate) async fn open_fence(
         &mut self,
         change: fn(&Table, &[(u32, Duration)]) -> Batch,
-        chosen: &[usize],
+        chosen: &[VipIndex],
         vips: &[GuardedVip],
         interfaces: &Interfaces,
     ) {
@@ -126,7 +129,7 @@ impl Firewall {
         }
     }
 
-    pub(crate) async fn close_fence(&self, vips: &[usize]) {
+    pub(crate) async fn close_fence(&self, vips: &[VipIndex]) {
         // This fails only if another program has removed the table. The guard then installs a new
         // one, in which these VIPs are closed.
         let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
@@ -167,7 +170,12 @@ impl Firewall {
 
     /// Renews the rules of the fence and of the ring, and starts to check whether the fence is open
     /// for the held VIPs among `leased`. Does not wait for the kernel.
-    pub(crate) fn renew(&mut self, leased: &[usize], vips: &[GuardedVip], interfaces: &Interfaces) {
+    pub(crate) fn renew(
+        &mut self,
+        leased: &[VipIndex],
+        vips: &[GuardedVip],
+        interfaces: &Interfaces,
+    ) {
         self.fence.renew_around(
             leased
                 .iter()
@@ -293,7 +301,7 @@ impl Firewall {
 }
 
 fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
-    let fenced = vips.iter().enumerate().map(|(at, vip)| FencedVip {
+    let fenced = VipIndex::enumerate(vips).map(|(at, vip)| FencedVip {
         addresses: vip.config.addresses.clone(),
         interface: interfaces.of(at).name_in_rules(),
         mac: interfaces.of(at).mac(),
@@ -307,7 +315,7 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
 /// are passed on.
 fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
     let mut tables = RingTables::default();
-    for (at, vip) in vips.iter().enumerate() {
+    for (at, vip) in VipIndex::enumerate(vips) {
         let addresses = vip.config.addresses.iter();
         let interface = interfaces.of(at);
         if vip.needs_hiding() {
@@ -345,9 +353,9 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
 
 /// For each of the `chosen` VIPs: its number in the fence's table, and how long the fence has to
 /// stay open for it.
-fn opening_times(chosen: &[usize], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
+fn opening_times(chosen: &[VipIndex], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
     chosen
         .iter()
-        .filter_map(|vip| Some((*vip as u32, vips[*vip].fence_open_for(now())?)))
+        .filter_map(|vip| Some((vip.0 as u32, vips[*vip].fence_open_for(now())?)))
         .collect()
 }

@@ -20,7 +20,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::{KernelError, Reporter, and_more};
 use crate::netlink::rule::interface_name;
 use chinthe_config::TUNNEL;
-use chinthe_core::guard::{GuardVip, Report, VipReport};
+use chinthe_core::guard::{GuardVip, InterfaceIndex, Report, VipIndex, VipReport};
 use chinthe_core::{LinkState, Mac, Time};
 
 /// While an interface is unusable for a VIP, the guard polls its state this often, because the
@@ -312,7 +312,7 @@ pub(crate) struct Interfaces {
 pub(crate) struct AttachedVip {
     pub(crate) config: GuardVip,
     /// The index in [`Interfaces::all`].
-    pub(crate) interface: usize,
+    pub(crate) interface: InterfaceIndex,
     /// The last [`VipReport::Link`] that was sent for this VIP, so that only changes are reported.
     reported: Option<VipReport>,
 }
@@ -348,7 +348,7 @@ impl Interfaces {
             }
             vips.push(AttachedVip {
                 config: vip.clone(),
-                interface,
+                interface: InterfaceIndex(interface),
                 reported: None,
             });
         }
@@ -371,22 +371,23 @@ impl Interfaces {
     }
 
     /// The interface of a VIP.
-    pub(crate) fn of(&self, vip: usize) -> &Interface {
+    pub(crate) fn of(&self, vip: VipIndex) -> &Interface {
         &self.all[self.vips[vip].interface]
     }
 
-    pub(crate) fn vips_on(&self, interface: usize) -> impl Iterator<Item = usize> {
-        (0..self.vips.len()).filter(move |vip| self.vips[*vip].interface == interface)
+    pub(crate) fn vips_on(&self, interface: InterfaceIndex) -> impl Iterator<Item = VipIndex> {
+        VipIndex::all(&self.vips).filter(move |vip| self.vips[*vip].interface == interface)
     }
 
-    pub(crate) fn vip_with(&self, address: IpAddr) -> Option<usize> {
+    pub(crate) fn vip_with(&self, address: IpAddr) -> Option<VipIndex> {
         self.vips
             .iter()
             .position(|vip| vip.config.addresses.contains(&address))
+            .map(VipIndex)
     }
 
     /// Whether the VIP's interface is up and usable for all of the VIP's addresses.
-    pub(crate) fn is_usable_for(&self, vip: usize) -> bool {
+    pub(crate) fn is_usable_for(&self, vip: VipIndex) -> bool {
         self.of(vip).state_for(&self.vips[vip].config.addresses) == LinkState::Up
     }
 
@@ -398,7 +399,10 @@ impl Interfaces {
 
     /// Records the interfaces in the kernel's events. Returns the indexes in `all` of the
     /// interfaces that may have changed.
-    pub(crate) fn record_changes(&mut self, changes: &[InterfaceEvent]) -> BTreeSet<usize> {
+    pub(crate) fn record_changes(
+        &mut self,
+        changes: &[InterfaceEvent],
+    ) -> BTreeSet<InterfaceIndex> {
         let mut affected = BTreeSet::new();
         for change in changes {
             match change {
@@ -416,14 +420,15 @@ impl Interfaces {
                 }
                 InterfaceEvent::Unknown => true,
             };
-            affected.extend((0..self.all.len()).filter(|at| is_affected(&self.all[*at])));
+            affected
+                .extend(InterfaceIndex::all(&self.all).filter(|at| is_affected(&self.all[*at])));
         }
         affected
     }
 
     /// Reads the state of an interface from the kernel, and returns how it has changed. `None` if
     /// reading fails.
-    pub(crate) async fn update(&mut self, at: usize) -> Option<Update> {
+    pub(crate) async fn update(&mut self, at: InterfaceIndex) -> Option<Update> {
         let Self {
             kernel,
             reporter,
@@ -464,7 +469,7 @@ impl Interfaces {
     /// Removes the interface's unresolved neighbour entries, so that the kernel asks for them again
     /// at once. They could not be resolved because the link was down, or because the fence dropped
     /// the requests after the MAC address had changed.
-    pub(crate) async fn forget_unresolved(&self, at: usize) {
+    pub(crate) async fn forget_unresolved(&self, at: InterfaceIndex) {
         let interface = &self.all[at];
         if let Err(error) = self
             .reporter

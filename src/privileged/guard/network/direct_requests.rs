@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::clock::now;
 use crate::guard::addresses::routing::Routing;
 use crate::guard::interfaces::Interfaces;
-use chinthe_core::guard::ReachabilityWatch;
+use chinthe_core::guard::{InterfaceIndex, ReachabilityWatch};
 use chinthe_core::{Mac, Time};
 
 /// How many gateways of each IP version get a direct ARP or ND request with every announcement.
@@ -40,7 +40,7 @@ impl DirectRequests {
     pub(crate) fn send(
         &mut self,
         vips: &[IpAddr],
-        at: usize,
+        at: InterfaceIndex,
         interfaces: &Interfaces,
         routing: &Routing,
         reachability: &ReachabilityWatch,

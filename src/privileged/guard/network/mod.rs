@@ -12,7 +12,7 @@ use crate::clock::now;
 use crate::guard::addresses::routing::Routing;
 use crate::guard::interfaces::{Interface, Interfaces};
 use crate::guard::reporter::Reporter;
-use chinthe_core::guard::{Guard, GuardEvent, Network, ProbeTarget, VipReport};
+use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Network, ProbeTarget, VipReport};
 use chinthe_core::{Mac, Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
@@ -135,7 +135,7 @@ pub(crate) fn ask(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
 /// Passes the senders of ARP packets to the guard, and what the kernel has about each network.
 pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &mut Guard) {
     let mut networks = Vec::new();
-    for (at, interface) in interfaces.all.iter().enumerate() {
+    for (at, interface) in InterfaceIndex::enumerate(&interfaces.all) {
         let Some(open) = &interface.open else {
             continue;
         };
@@ -166,7 +166,7 @@ pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
     let mut events = Vec::new();
     let mut claims = BTreeSet::new();
     let mut more = false;
-    for (at, interface) in interfaces.all.iter().enumerate() {
+    for (at, interface) in InterfaceIndex::enumerate(&interfaces.all) {
         let Some(open) = &interface.open else {
             continue;
         };

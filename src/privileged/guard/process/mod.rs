@@ -39,7 +39,9 @@ use crate::launcher::channel::{Channel, Received, async_socket};
 use crate::netlink::drops;
 use crate::netlink::requests::task_result;
 use chinthe_core::Time;
-use chinthe_core::guard::{Guard, GuardAction, GuardEvent, Report};
+use chinthe_core::guard::{
+    AddressRange, Guard, GuardAction, GuardEvent, InterfaceIndex, Report, VipIndex,
+};
 use chinthe_core::timing::LEASE_RENEWAL;
 
 pub(super) use self::start::main;
@@ -253,7 +255,7 @@ impl GuardProcess {
             }
             GuardAction::ReadInterfaces => {
                 self.follow_interfaces(None).await;
-                let unusable = (0..self.interfaces.vips.len())
+                let unusable = VipIndex::all(&self.interfaces.vips)
                     .filter(|vip| !self.interfaces.is_usable_for(*vip));
                 self.guard
                     .handle(GuardEvent::Finished(unusable.collect()), now());
@@ -299,13 +301,13 @@ impl GuardProcess {
 
             GuardAction::Announce(vips) => self.announce(&vips),
             GuardAction::ReadAnswers => _ = self.read_replies(),
-            GuardAction::Ping(vip, range) => {
+            GuardAction::Ping(vip, AddressRange(range)) => {
                 network::ping(
                     &guard.vips()[vip].config.addresses[range],
                     interfaces.of(vip),
                 );
             }
-            GuardAction::Probe(vip, range, target) => {
+            GuardAction::Probe(vip, AddressRange(range), target) => {
                 network::probe(
                     &guard.vips()[vip].config.addresses[range],
                     target,
@@ -337,7 +339,7 @@ impl GuardProcess {
 
     /// Announces VIPs by broadcast, and then by direct requests to single machines. Each VIP comes
     /// with whether this is the first announcement of its hold.
-    fn announce(&mut self, vips: &[(usize, bool)]) {
+    fn announce(&mut self, vips: &[(VipIndex, bool)]) {
         let Self {
             guard,
             reporter,
@@ -356,10 +358,8 @@ impl GuardProcess {
                 routing.mark_outdated();
             }
         }
-        for (at, addresses) in announced
-            .iter()
-            .enumerate()
-            .filter(|(_, addresses)| !addresses.is_empty())
+        for (at, addresses) in
+            InterfaceIndex::enumerate(&announced).filter(|(_, addresses)| !addresses.is_empty())
         {
             self.direct_requests
                 .send(addresses, at, interfaces, routing, guard.reachability());
@@ -381,7 +381,7 @@ impl GuardProcess {
     async fn follow_interfaces(&mut self, changes: Option<&[InterfaceEvent]>) {
         let affected = match changes {
             Some(changes) => self.interfaces.record_changes(changes),
-            None => (0..self.interfaces.all.len()).collect(),
+            None => InterfaceIndex::all(&self.interfaces.all).collect(),
         };
         self.spreading.is_outdated |= !affected.is_empty();
         let changes = changes.unwrap_or_default();

@@ -24,7 +24,7 @@ use rustix::net::netlink::NETFILTER;
 use crate::netlink::comparison::Digests;
 use crate::netlink::nf_tables::{Batch, TableName};
 use chinthe_core::Time;
-use chinthe_core::guard::count_recent;
+use chinthe_core::guard::{VipIndex, count_recent};
 use chinthe_core::timing::Timing;
 
 use crate::guard::kernel::{InterfaceEvent, Link};
@@ -58,7 +58,7 @@ pub(crate) struct Fence {
     /// When other programs removed the fence.
     removals: Vec<Time>,
     /// The running query for the VIPs whose fence is open, with the VIPs that it checks.
-    check: Option<(Vec<usize>, PendingReply)>,
+    check: Option<(Vec<VipIndex>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
     digests: Digests,
@@ -187,7 +187,7 @@ impl Fence {
 
     /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the
     /// kernel.
-    pub(crate) fn remove_around(&mut self, vips: &[usize]) {
+    pub(crate) fn remove_around(&mut self, vips: &[VipIndex]) {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
         }
@@ -197,7 +197,7 @@ impl Fence {
 
     /// Renews the `held` set for these VIPs if that is due, and starts a query for those whose
     /// fence is open. Does not wait for the kernel.
-    pub(crate) fn renew_around(&mut self, vips: Vec<usize>, now: Time) {
+    pub(crate) fn renew_around(&mut self, vips: Vec<VipIndex>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
         }
@@ -218,7 +218,7 @@ impl Fence {
 
     /// The result of the last check, if the kernel has answered: for which VIPs the fence is open,
     /// and for which it is closed.
-    pub(crate) fn finished_check(&mut self) -> Vec<(usize, bool)> {
+    pub(crate) fn finished_check(&mut self) -> Vec<(VipIndex, bool)> {
         let (Some((vips, reply)), None) = (&mut self.check, &self.missing) else {
             return Vec::new();
         };
@@ -231,7 +231,7 @@ impl Fence {
             Ok(open) => {
                 let open: BTreeSet<u32> = table::open_vips(&open).collect();
                 vips.into_iter()
-                    .map(|vip| (vip, open.contains(&(vip as u32))))
+                    .map(|vip| (vip, open.contains(&(vip.0 as u32))))
                     .collect()
             }
             Err(error) => {
@@ -307,8 +307,8 @@ impl Fence {
 }
 
 /// Converts indexes of VIPs into the numbers that identify them in the fence's table.
-pub(crate) fn numbers(vips: &[usize]) -> Vec<u32> {
-    vips.iter().map(|vip| *vip as u32).collect()
+pub(crate) fn numbers(vips: &[VipIndex]) -> Vec<u32> {
+    vips.iter().map(|vip| vip.0 as u32).collect()
 }
 
 fn explain(error: &io::Error) -> String {

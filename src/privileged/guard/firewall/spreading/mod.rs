@@ -14,7 +14,7 @@ use crate::guard::protocol::GuardConfig;
 use crate::netlink::nf_tables::keys;
 use crate::netlink::{Reply, octets, request};
 use chinthe_config::ServedPorts;
-use chinthe_core::guard::{Guard, GuardEvent, Part, Reached, Shares};
+use chinthe_core::guard::{Guard, GuardEvent, Part, Reached, Shares, VipIndex};
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::spread_check::SMALL;
 
@@ -73,7 +73,7 @@ impl Spreading {
             return;
         }
         self.is_outdated = false;
-        let vips = (0..guard.vips().len()).filter(|vip| guard.checks_spreading(*vip));
+        let vips = VipIndex::all(guard.vips()).filter(|vip| guard.checks_spreading(*vip));
         let vips = vips.filter_map(|vip| {
             let config = &guard.vips()[vip].config;
             let link = &interfaces.of(vip).open.as_ref()?.link;
@@ -103,7 +103,7 @@ impl Spreading {
     /// replies. VIPs with the same interface and peer share the datagrams of each IP version.
     pub(crate) fn check(
         &mut self,
-        peers: &[(usize, Mac)],
+        peers: &[(VipIndex, Mac)],
         guard: &Guard,
         interfaces: &Interfaces,
         tables: &mut Tables,
