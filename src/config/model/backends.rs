@@ -61,6 +61,11 @@ impl Backend {
             slow_start: check.slow_start,
             has_agent: check.agent.is_some() || check.drain_status.is_some(),
             has_no_check: check.kind == HealthCheckKind::None,
+            has_indirect_check: matches!(
+                check.kind,
+                HealthCheckKind::None | HealthCheckKind::Exec(_)
+            ) || check.port.is_some()
+                || check.address.is_some(),
             weight: self.weight,
             is_backup: self.backup,
             max_connections: self.max_connections,

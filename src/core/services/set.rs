@@ -196,7 +196,11 @@ impl Services {
     ) {
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
             self.change_backend(id, |backend| {
-                backend.record_attempt(Some(address), true, now);
+                // Other nodes can only repeat the health check. If that doesn't use the clients' port,
+                // its success there doesn't show that the fault is this node's.
+                if !backend.settings().has_indirect_check {
+                    backend.record_attempt(Some(address), true, now);
+                }
             });
             effects.push(Output::PoolsChanged);
             let mut checked = BTreeSet::from([id]);
