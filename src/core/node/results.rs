@@ -13,6 +13,8 @@ use crate::services::{CheckResult, Services};
 
 /// The most results that an advertisement has.
 const MAX_REPORTS: usize = 1024;
+/// More than an advertisement usually needs to arrive.
+const MESSAGE_DELAY: Duration = Duration::from_millis(20);
 
 /// The time in which all runs of a test on one node have had the same result.
 #[derive(Debug, Clone, Copy, Default)]
@@ -262,12 +264,20 @@ impl TestResults {
         let age = move |at| u32::try_from(now.since(at).as_micros()).unwrap_or(u32::MAX);
         self.advertised.iter().map(move |id| {
             let streak = self.get(*id, now);
+            // This node has ordered another run, so the latest one is too early for a proof. The delay
+            // of the message must not make it look late enough.
+            let is_too_early = streak.confirmed_at < Some(self.entries[id].requested_at);
+            let margin = if is_too_early {
+                MESSAGE_DELAY
+            } else {
+                Duration::ZERO
+            };
             TestReport {
                 id: *id,
                 verdict: streak.result.verdict,
                 number: streak.result.number,
                 age: age(streak.since),
-                run_age: streak.confirmed_at.map(age),
+                run_age: streak.confirmed_at.map(|at| age(at - margin)),
             }
         })
     }
