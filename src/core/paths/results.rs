@@ -101,9 +101,9 @@ pub struct Paths {
     pub(crate) findings: Findings,
     /// The ports of this node at which other nodes' checks through a VIP fail.
     failing_ports: BTreeSet<PortId>,
-    /// When another node last reported that it checks this node's ports, or when this node was last
-    /// ineligible. The wait of [`CHECKER_TIME`] begins then.
-    checked_at: Time,
+    /// Since when this node is eligible, and no other one checks its ports. The wait of
+    /// [`CHECKER_TIME`] begins then.
+    unchecked_since: Option<Time>,
     /// [`Clients::total`] of the last report.
     total_clients: u64,
     /// When a client was last served at each address, while checks of this node fail.
@@ -322,13 +322,12 @@ impl Paths {
             .flat_map(|findings| &findings.closed_ports)
             .filter(|(id, _)| *id == me);
         let reports: Vec<_> = reports.map(|(_, closed)| closed.as_ref()).collect();
-        if !reports.is_empty() || !is_eligible {
-            self.checked_at = now;
-        }
+        let unchecked_since = self.unchecked_since.unwrap_or(now);
+        self.unchecked_since = (reports.is_empty() && is_eligible).then_some(unchecked_since);
         // While a result is awaited, `closed_ports` keeps its last value. That happens when the
         // checks restart, or when another node takes them over.
         own.awaits_check = if reports.is_empty() {
-            is_measurable && now.since(self.checked_at) < CHECKER_TIME
+            is_measurable && now.since(self.unchecked_since.unwrap_or(now)) < CHECKER_TIME
         } else {
             reports.contains(&None)
         };

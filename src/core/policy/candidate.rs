@@ -12,7 +12,7 @@ use super::back_off::BackOff;
 use super::comparison::Comparison;
 use super::faults::{SETTLING_TIME, VipTests};
 use super::neighbours::Neighbours;
-use super::path::PathPolicy;
+use super::path::{PathPolicy, RESTART_TIME};
 use super::priority::{
     Candidacy, Contribution, base_of_destination, contribution, effective_priority,
 };
@@ -54,6 +54,8 @@ pub(crate) struct Candidate {
     pub(super) standings: BTreeMap<MemberId, Standing>,
     /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
+    /// When the path checks of this node's ports have begun at the latest. An ineligible node has none.
+    checked_from: Time,
 
     // The following fields are recorded facts.
     /// The state of the VIP's interface; `None` until the guard has reported it.
@@ -150,6 +152,7 @@ impl Candidate {
             disadvantage: Disadvantage::default(),
             standings: BTreeMap::new(),
             has_had_holder: false,
+            checked_from: Time::ZERO,
             link: None,
             link_returned_at: None,
             mac: Mac::default(),
@@ -258,6 +261,9 @@ impl Candidate {
         };
         self.has_had_holder |= holder.is_some();
         self.has_had_holder &= state != VipState::Initialize;
+        if state == VipState::Initialize {
+            self.checked_from = context.now + RESTART_TIME;
+        }
         self.update_back_off(holder, context);
         let order = self.neighbours.update(&self.settings, context);
         self.update_disadvantage(context);
@@ -517,6 +523,7 @@ impl Candidate {
         // A closed port is a fault only if it is open elsewhere, so it needs the holder's result, too.
         let abilities = &node.paths.abilities;
         let awaits_check = abilities.awaits_check
+            || context.now < self.checked_from
             || abilities.count_closed_ports() > 0
                 && holder.member.advertisement().abilities.awaits_check;
         if self.is_unsteady(context) {
@@ -750,6 +757,10 @@ impl Candidate {
             steady_at.filter(|at| now < *at),
             self.hold_down_at(now).map(|(until, _)| until),
             self.path.due_at(&self.tests).filter(|at| now < *at),
+            self.ineligibility
+                .is_none()
+                .then_some(self.checked_from)
+                .filter(|at| now < *at),
             self.back_off.deadline(),
             self.neighbours.deadline(),
         ];

@@ -27,7 +27,7 @@ const GRACE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
 /// to move an address.
 const FIRST_GRACE_WITH_NOTIFY: Duration = Duration::from_secs(30);
 /// How long the nodes need to restart the checks of their own addresses after a new failure.
-const RESTART_TIME: Duration = Duration::from_millis(100);
+pub(super) const RESTART_TIME: Duration = Duration::from_millis(100);
 /// A path check has failed for at least this long when its result arrives.
 const CHECK_TIME: Duration = Duration::from_millis(1400);
 /// A client that was served while the checks failed prevents a trial for this long.
