@@ -241,8 +241,24 @@ impl Planner<'_> {
     }
 
     fn through_vips(&self) -> Vec<Check> {
+        // While a group moves, the result for some of its VIPs must not count as that of all.
+        let mut holders: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for vip in self.vips {
+            if let Some(leader) = vip.settings().leader {
+                holders
+                    .entry(leader)
+                    .or_default()
+                    .insert(vip.holder(self.context));
+            }
+        }
         let mut checks = Vec::new();
         for vip in self.vips {
+            if holders
+                .get(&vip.settings().elected_as())
+                .is_some_and(|holders| holders.len() > 1)
+            {
+                continue;
+            }
             let leader = vip
                 .settings()
                 .leader
