@@ -320,10 +320,9 @@ impl Candidate {
         let comparison = other_holder.map(|other| self.compare(other.member, context));
         let comparison = comparison.unwrap_or_default();
         // Such a fault can be why the path checks have failed, and its end can be measured.
-        let explains_mark = |test: &Test| !matches!(test, Test::Port(..) | Test::Listener(_));
-        if comparison.proven_faults.iter().any(explains_mark) {
-            self.path.clear_marks();
-        }
+        let explains_mark = |test: &&Test| !matches!(test, Test::Port(..) | Test::Listener(_));
+        let explanation = comparison.proven_faults.iter().find(explains_mark);
+        self.path.explained_by = self.path.explained_by.or(explanation.map(|test| test.id()));
         let faults = self.tests.failing_anywhere(context).filter(|(id, test)| {
             let own = node.results.get(*id, now);
             // A new guard reports each gateway as silent until it has answered.

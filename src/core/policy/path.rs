@@ -11,8 +11,8 @@ use super::faults::{Port, SETTLING_TIME, VipTests};
 use crate::election;
 use crate::members::Advertising;
 use crate::model::{
-    Abilities, Holder, ListenerState, Listeners, PortId, ServiceId, Test, Time, Verdict, VipId,
-    VipSettings, wildcard,
+    Abilities, Holder, ListenerState, Listeners, PortId, ServiceId, Test, TestId, Time, Verdict,
+    VipId, VipSettings, wildcard,
 };
 use crate::node::{Context, Sample, Streak};
 use crate::paths::HoldResult;
@@ -67,6 +67,8 @@ pub(crate) struct PathPolicy {
     /// The ports that fail in this node's hold, or did so at the end of its last one, each with its
     /// latest state.
     marks: BTreeMap<PortId, PortState>,
+    /// A fault of only this node that can have caused the marks. They end with it.
+    pub(super) explained_by: Option<TestId>,
     /// A port has passed a check through the VIP, on any holder.
     pub(crate) has_answered: bool,
     /// The checks of this node's present hold have passed.
@@ -194,6 +196,10 @@ impl PathPolicy {
     /// outdated, so its grace begins again.
     fn end_marks_after_repair(&mut self, tests: &VipTests, context: &Context<'_>) {
         let paths = &context.node.paths;
+        let has_ended = |id: &mut TestId| !context.node.results.get(*id, context.now).fails();
+        if self.explained_by.take_if(has_ended).is_some() {
+            self.marks.clear();
+        }
         let is_checked = paths.abilities.closed_ports.is_some();
         for (id, before) in std::mem::take(&mut self.marks) {
             let Some(port) = tests.ports.iter().find(|port| port.id == id) else {
@@ -296,6 +302,7 @@ impl PathPolicy {
 
     pub(super) fn begin_hold(&mut self) {
         self.marks.clear();
+        self.explained_by = None;
         self.has_passed = false;
     }
 
