@@ -332,11 +332,12 @@ impl<'a> Choice<'a> {
         let mut others = members.advertising(self.own.settings.id);
         others.any(|other| {
             let is_above = (other.vip.state == VipState::Backup || other.vip.starting)
-                && self.own.may_return_to(&other, self.context)
                 && Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
-            is_above
-                && other.member.is_present(now)
-                && (is_new || !other.member.is_alive(now) || self.awaits_proof(&other))
+            let is_late = is_new || !other.member.is_alive(now);
+            let is_expected = || {
+                self.awaits_proof(&other) || is_late && self.own.may_return_to(&other, self.context)
+            };
+            is_above && other.member.is_present(now) && is_expected()
         })
     }
 }
