@@ -40,6 +40,9 @@ pub(super) struct Moment<'a> {
     pub(super) holder: Option<usize>,
     /// By node, and then in the order of the tests.
     readings: Vec<Vec<Reading>>,
+    /// The nodes and ports that have failed in a hold, and are closed at all own addresses. The mark
+    /// of such a port counts, and the closed port of another node doesn't.
+    blind_marks: Vec<(usize, Test)>,
     /// For each node: whether it can hold the VIPs; `None` if that is unsure.
     eligible: Vec<Option<bool>>,
 }
@@ -67,6 +70,8 @@ pub(super) enum Certainty {
 pub(super) struct Failures {
     pub(super) challenger: Vec<Test>,
     pub(super) holder: Vec<Test>,
+    /// The tests that may pass on both nodes. That matters where a priority is at its limit.
+    pub(super) doubtful: Vec<Test>,
     /// A tracked check or service fails only on the challenger, which may thus be a replica.
     pub(super) is_replica: bool,
 }
@@ -143,6 +148,7 @@ impl<'a> Evidence<'a> {
             facts,
             holder: facts.holders[self.group.vips[0]],
             readings: Vec::new(),
+            blind_marks: Vec::new(),
             eligible: (0..self.setup.nodes)
                 .map(|node| self.eligibility(facts, node))
                 .collect(),
@@ -154,6 +160,13 @@ impl<'a> Evidence<'a> {
             });
             let readings = readings.collect();
             moment.readings.push(readings);
+            for (port, history) in histories.iter().enumerate() {
+                let test = Test::Port(port);
+                let is_open = |other| moment.is_eligible(other) && facts.passes(other, test);
+                if history.has_failed_as_holder && !(0..self.setup.nodes).any(is_open) {
+                    moment.blind_marks.push((node, test));
+                }
+            }
         }
         self.moments.push(moment);
     }
@@ -220,17 +233,7 @@ impl<'a> Evidence<'a> {
         let is_measurable = match test {
             Test::Port(port) => {
                 let is_full = (0..setup.nodes).any(|any| facts.has(any, Condition::Full(port)));
-                // A port that is closed at all own addresses shows only through the VIP, and there a
-                // missing listener hides it.
-                let is_open = |other| {
-                    self.eligibility(facts, other) == Some(true) && facts.passes(other, test)
-                };
-                let is_visible =
-                    facts.passes(node, Test::Listener(port)) || (0..setup.nodes).any(is_open);
-                setup.firewall == Firewall::Everything
-                    && facts.has_one_file()
-                    && !is_full
-                    && is_visible
+                setup.firewall == Firewall::Everything && facts.has_one_file() && !is_full
             }
             Test::Listener(port) => {
                 setup.ports[port].server == Server::Program && !setup.has_notify(&self.group.vips)
@@ -292,9 +295,14 @@ impl<'a> Evidence<'a> {
             let is_shared = of(challenger).eq(of(holder))
                 && !self.has_brief_change(*test, holder, moments)
                 && of(holder).all(|reading| matches!(reading, Reading::Passes | Reading::Fails));
+            let is_marked = |moment: &Moment<'_>| moment.blind_marks.contains(&(challenger, *test));
+            if is_shared && !always_fails(holder) {
+                failures.doubtful.push(*test);
+            }
             let (on_challenger, on_holder) = match certainty {
                 Certainty::Possibly if is_shared => (may_fail(holder), may_fail(holder)),
                 Certainty::Possibly => (always_fails(challenger), may_fail(holder)),
+                Certainty::Surely if moments.iter().any(is_marked) => (true, false),
                 Certainty::Surely => (may_fail(challenger), always_fails(holder)),
             };
             failures.challenger.extend(on_challenger.then_some(*test));

@@ -56,7 +56,7 @@ fn run(seed: u64) -> Option<(String, String)> {
 
 #[test]
 fn the_seeds_of_earlier_findings_pass() {
-    for seed in [466, 1904, 2103] {
+    for seed in [466, 1904, 2103, 5614, 7378, 9119, 9129, 14485, 14928] {
         assert_eq!(run(seed), None);
     }
 }

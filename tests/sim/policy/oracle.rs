@@ -262,8 +262,11 @@ impl Oracle<'_> {
                 .evidence
                 .failures(Surely, other, to, now)
                 .is_challenger_healthier();
+            // Fewer faults don't take a VIP from an eligible holder to a node that may be a replica.
+            let is_excluded = self.evidence.moments[now].is_eligible(from)
+                && self.evidence.failures(Surely, other, from, now).is_replica;
             require!(
-                !is_healthier,
+                !is_healthier || is_excluded,
                 "no harm: node {to} has more faults than node {other}"
             );
         }
@@ -480,9 +483,14 @@ impl Oracle<'_> {
             .only_on_holder()
             .any(|test| !self.evidence.is_hidden(test, holder, now));
         let priority_decides = failures.lead() >= 0 || self.is_owner(node);
+        let mut certain = self.evidence.failures(Possibly, node, holder, now);
+        for tests in [&mut certain.challenger, &mut certain.holder] {
+            tests.retain(|test| !failures.doubtful.contains(test));
+        }
         let outranks = self.destinations(now).any(|destination| {
             let may_ask = self.preempts(node) || destination == Some(node) || failures.lead() > 0;
-            may_ask && self.outranks(node, holder, &failures, destination)
+            let outranks = |failures| self.outranks(node, holder, failures, destination);
+            may_ask && (outranks(&failures) || outranks(&certain))
         });
         failures.is_challenger_healthier() && is_measured || priority_decides && outranks
     }
