@@ -60,10 +60,13 @@ struct Choice<'a> {
 impl<'a> Choice<'a> {
     /// Chooses the successor of a holder that isn't eligible.
     fn resign(&self, cause: Cause) -> Decision {
+        // The advertisements can't show yet which nodes receive a new holder.
+        let is_new = self.held_for < self.own.settings.advertisement_interval * 2;
+        let may_receive = |other: &Advertising<'_>| is_new || self.receives_holder(other);
         let first = self.alive().max_by_key(|other| {
             (
                 !self.lacks_majority(other),
-                self.receives_holder(other),
+                may_receive(other),
                 Rank::of(other),
             )
         });
@@ -74,7 +77,7 @@ impl<'a> Choice<'a> {
             // A drained node still works, so it waits for the node that the command has judged.
             return self.offer(&first, cause, self.unable_reason(&first));
         }
-        let ready = self.best(|other| self.not_ready_reason(other).is_none());
+        let ready = self.best(|other| may_receive(other) && self.unable_reason(other).is_none());
         let successor = ready.unwrap_or(first).id;
         Decision::HandOver(Some(successor), cause)
     }
