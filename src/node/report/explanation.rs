@@ -149,10 +149,9 @@ impl Explainer<'_> {
         vip: &'a config::Vip,
         view: &CandidateView<'_>,
     ) -> Vec<(&'a Track, CheckResult, Contribution)> {
-        let tracks = vip
-            .track
-            .iter()
-            .filter(|_| view.is_comparable && !self.config.cluster.is_witness(view.name));
+        if !view.is_comparable || self.config.cluster.is_witness(view.name) {
+            return Vec::new();
+        }
         let evaluate = |track: &'a Track| {
             let result = self.result(track.what, view.id).unwrap_or_default();
             (
@@ -165,7 +164,7 @@ impl Explainer<'_> {
                 .apply(result),
             )
         };
-        tracks.map(evaluate).collect()
+        vip.track.iter().map(evaluate).collect()
     }
 
     /// Why a node holds the VIP or doesn't, and the parts of its priority.

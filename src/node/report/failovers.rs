@@ -354,7 +354,9 @@ impl FailoverReport {
                     };
                     tracing.first_connection(&takeover, now.since(since));
                 }
-                awaited_client.take_if(|_| has_client || now.since(since) > FIRST_CLIENT_TIMEOUT);
+                if has_client || now.since(since) > FIRST_CLIENT_TIMEOUT {
+                    *awaited_client = None;
+                }
             }
         }
         if let Some(ConnectsAfterTakeover {

@@ -90,21 +90,25 @@ impl Incidents {
             .out_of_resources
             .max(shortage_at)
             .is_some_and(|at| now.since(at) < RECENT);
-        refused
-            .chain(drops_copies.then_some(Problem::DrainingBlocked {}))
-            .chain(lacks_resources.then_some(Problem::OutOfResources {}))
-            .chain(
-                self.late_at
-                    .filter(|at| now.since(*at) < STALL_COUNTS_FOR)
-                    .map(|_| Problem::NodeLate {}),
-            )
-            .chain(
-                self.reload_error
-                    .clone()
-                    .or_else(|| self.file_error.clone())
-                    .map(|error| Problem::ReloadRefused { error }),
-            )
-            .collect()
+        let mut problems: Vec<_> = refused.collect();
+        if drops_copies {
+            problems.push(Problem::DrainingBlocked {});
+        }
+        if lacks_resources {
+            problems.push(Problem::OutOfResources {});
+        }
+        if self
+            .late_at
+            .is_some_and(|at| now.since(at) < STALL_COUNTS_FOR)
+        {
+            problems.push(Problem::NodeLate {});
+        }
+        if let Some(error) = self.reload_error.as_ref().or(self.file_error.as_ref()) {
+            problems.push(Problem::ReloadRefused {
+                error: error.clone(),
+            });
+        }
+        problems
     }
 
     /// Records that the control loop was late, if it has used up more than a quarter of

@@ -94,8 +94,10 @@ impl Observer {
             &snapshot.node.identity.name,
         );
         history.knows_cluster = history.knows_cluster || problems::knows_cluster(snapshot);
-        let mut found =
-            Vec::from_iter((!history.knows_cluster).then_some(Problem::NodeStarting {}));
+        let mut found = Vec::new();
+        if !history.knows_cluster {
+            found.push(Problem::NodeStarting {});
+        }
         found.extend(problems::find(snapshot, &history.traffic, counters));
         history.problems.update(found, snapshot.now)
     }

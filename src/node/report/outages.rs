@@ -121,9 +121,11 @@ fn at_vips(name: &str, vips: &[&Vip], problems: &[(&str, &Problem)]) -> Option<O
     let has_closed_port = failed
         .values()
         .any(|failed| vips.iter().any(|vip| is_closed(vip, failed)));
-    of_nodes
-        .chain(has_closed_port.then_some(Outage::PortClosed))
-        .min()
+    let mut outages: BTreeSet<_> = of_nodes.collect();
+    if has_closed_port {
+        outages.insert(Outage::PortClosed);
+    }
+    outages.pop_first()
 }
 
 /// Whether a port is closed on all nodes that serve a VIP. `failed` has its failed path checks,
@@ -151,7 +153,10 @@ fn is_closed(vip: &Vip, failed: &BTreeSet<(&str, &CheckedPath)>) -> bool {
 
 /// The nodes that get a VIP's new clients.
 fn serving_nodes(vip: &Vip) -> impl Iterator<Item = &String> {
-    vip.shares
-        .keys()
-        .chain(vip.holder.as_ref().filter(|_| vip.shares.is_empty()))
+    let only_holder = if vip.shares.is_empty() {
+        vip.holder.as_ref()
+    } else {
+        None
+    };
+    vip.shares.keys().chain(only_holder)
 }

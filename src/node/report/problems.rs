@@ -97,7 +97,9 @@ impl Search<'_> {
         for peer in snapshot.missing_nodes() {
             // A node whose messages are refused is reported only with that reason.
             let is_refused = found.iter().any(|problem| matches!(problem, Problem::PeerRefused { peer: other, .. } | Problem::NameTaken { peer: other } if *other == peer));
-            found.extend((!is_refused).then_some(Problem::MemberMissing { peer }));
+            if !is_refused {
+                found.push(Problem::MemberMissing { peer });
+            }
         }
         if is_near_limit(self.counters.proxied, self.counters.connections_limit) {
             found.push(Problem::LimitNear { service: None });
@@ -192,28 +194,34 @@ impl Search<'_> {
                     let misses_unicast =
                         extension.only_multicast_from.contains(&member_id(own_name));
                     let ahead = milliseconds_ahead(other, wall_clock(), *now);
-                    let found = [
-                        configured.map(|&configured| Problem::AddressDiffers {
+                    let found = &mut self.found;
+                    if let Some(&configured) = configured {
+                        found.push(Problem::AddressDiffers {
                             member: member(),
                             address,
                             configured,
-                        }),
-                        has_other_config.then(|| Problem::ConfigurationDiffers {
+                        });
+                    }
+                    if has_other_config {
+                        found.push(Problem::ConfigurationDiffers {
                             member: member(),
                             address,
-                        }),
-                        is_deaf.then(|| Problem::OneWayTraffic {
+                        });
+                    }
+                    if is_deaf {
+                        found.push(Problem::OneWayTraffic {
                             member: member(),
                             sender: None,
-                        }),
-                        misses_unicast.then(|| only_multicast(other.name(), own_name)),
-                        Problem::of_clock(
-                            other.name(),
-                            Duration::from_millis(ahead.unsigned_abs()),
-                        ),
-                        core.quorum().and_then(|quorum| of_voter(quorum, other)),
-                    ];
-                    self.found.extend(found.into_iter().flatten());
+                        });
+                    }
+                    if misses_unicast {
+                        found.push(only_multicast(other.name(), own_name));
+                    }
+                    let clock_difference = Duration::from_millis(ahead.unsigned_abs());
+                    found.extend(Problem::of_clock(other.name(), clock_difference));
+                    if let Some(quorum) = core.quorum() {
+                        found.extend(of_voter(quorum, other));
+                    }
                 }
             }
         }
@@ -396,42 +404,45 @@ impl Search<'_> {
             ineligibility.and_then(interface_fault)
         };
         let is_alone = core.members().alive_or_suspect(now).next().is_none();
-        let pending = own
-            .added_addresses()
-            .first()
-            .filter(|_| own.state() == VipState::Active);
-        let found = [
-            self.of_holders(configured),
-            pending.map(|&address| Problem::AddressPending {
+        self.found.extend(self.of_holders(configured));
+        let found = &mut self.found;
+        if own.state() == VipState::Active
+            && let Some(&address) = own.added_addresses().first()
+        {
+            found.push(Problem::AddressPending {
                 vip: vip(),
                 address,
-            }),
-            foreign_host.map(|mac| Problem::VipUsedElsewhere { vip: vip(), mac }),
-            fault.map(|fault| Problem::InterfaceUnusable {
+            });
+        }
+        if let Some(mac) = foreign_host {
+            found.push(Problem::VipUsedElsewhere { vip: vip(), mac });
+        }
+        if let Some(fault) = fault {
+            found.push(Problem::InterfaceUnusable {
                 vip: vip(),
                 interface: interface(),
                 fault,
-            }),
-            facts
-                .foreign_address
-                .clone()
-                .map(|address| Problem::VipAddressAdded {
-                    vip: vip(),
-                    address,
-                }),
-            (!facts.knows_subnet).then(|| Problem::SubnetUnknown {
+            });
+        }
+        if let Some(address) = facts.foreign_address.clone() {
+            found.push(Problem::VipAddressAdded {
+                vip: vip(),
+                address,
+            });
+        }
+        if !facts.knows_subnet {
+            found.push(Problem::SubnetUnknown {
                 vip: vip(),
                 interface: interface(),
-            }),
-            (ineligibility == Some(Cause::ClientsUnreachable)).then(|| {
-                Problem::ClientsUnreachable {
-                    vip: vip(),
-                    interface: interface(),
-                    is_alone,
-                }
-            }),
-        ];
-        self.found.extend(found.into_iter().flatten());
+            });
+        }
+        if ineligibility == Some(Cause::ClientsUnreachable) {
+            found.push(Problem::ClientsUnreachable {
+                vip: vip(),
+                interface: interface(),
+                is_alone,
+            });
+        }
         self.in_failbacks(own);
     }
 

@@ -175,10 +175,9 @@ impl Snapshot {
             ),
             ("cluster state".into(), core.is_ready()),
         ];
-        conditions.extend(
-            core.quorum()
-                .map(|_| ("voting".into(), !core.waits_to_vote())),
-        );
+        if core.quorum().is_some() {
+            conditions.push(("voting".into(), !core.waits_to_vote()));
+        }
         conditions
     }
 

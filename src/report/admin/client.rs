@@ -91,7 +91,10 @@ impl FromStr for ServerAddress {
                 .ok_or_else(invalid)?,
         };
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        match uri.scheme_str().filter(|_| !host.is_empty()) {
+        if host.is_empty() {
+            return Err(invalid());
+        }
+        match uri.scheme_str() {
             Some("http") => Ok(Self::Tcp(host.to_owned(), port)),
             Some("https") => Ok(Self::Tls(host.to_owned(), port, SYSTEM_CA_FILE.into())),
             Some(_) | None => Err(invalid()),

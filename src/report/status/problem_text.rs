@@ -227,7 +227,9 @@ impl Problem {
                 let mut hints = Vec::new();
                 for (_, why) in &backends.first {
                     let hint = describe_unusable(*why).1;
-                    hints.extend((!hints.contains(&hint)).then_some(hint));
+                    if !hints.contains(&hint) {
+                        hints.push(hint);
+                    }
                 }
                 if hints.is_empty() {
                     "it has none".clone_into(&mut reasons);

@@ -142,7 +142,9 @@ impl Pair {
         for step in 0..seconds * 200 {
             self.own.now = self.own.now + INTERVAL / 20;
             self.handle(Input::Synced);
-            if let Some(other) = self.other.clone().filter(|_| step % 20 == 19) {
+            if step % 20 == 19
+                && let Some(other) = self.other.clone()
+            {
                 self.sequence += 1;
                 let message = Message::Advertisement(Advertisement {
                     sequence: self.sequence,

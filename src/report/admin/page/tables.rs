@@ -33,9 +33,11 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
             @for (name, outage) in &vip.outages { p.outage { (outage.text()) ": " strong { (name) } } }
             @if let Some(open) = vip.local_connections_text() { p.more { "connections at local ports: " (open) } }
                     @if let Some(results) = vip.path_text() { p.more { "path check: " (results) } }
-                    @for service in &status.services {
-                        @if let Some(outage) = service.outage.filter(|_| status.vips.len() == 1) {
-                            p.outage { (outage.text()) ": " strong { (service.name) } }
+                    @if status.vips.len() == 1 {
+                        @for service in &status.services {
+                            @if let Some(outage) = service.outage {
+                                p.outage { (outage.text()) ": " strong { (service.name) } }
+                            }
                         }
                     }
                     (move_button(vip, overrides))

@@ -72,9 +72,9 @@ impl Daemon for TestDaemon {
         status.age_ms = self.age_ms;
         let age = Duration::from_millis(self.age_ms);
         let hang = crate::status::Problem::ControlLoopHangs { age }.describe(&status.node);
-        status
-            .problems
-            .extend((age > Duration::from_millis(1800)).then_some(hang));
+        if age > Duration::from_millis(1800) {
+            status.problems.push(hang);
+        }
         status
     }
 
