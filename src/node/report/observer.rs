@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::problem_watch::{ProblemWatch, merge};
+use super::problem_watch::ProblemWatch;
 use super::problems;
 use super::publisher::Snapshots;
 use super::snapshot::Snapshot;
 use super::traffic::TrafficWatch;
 use crate::cluster::connections::OwnConnections;
 use crate::cluster::gossip_keys;
-use chinthe_core::{Core, Time, Verdict};
+use chinthe_core::{Core, Verdict};
 use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
 use chinthe_report::status::{BackendName, Problem, ProblemKind, ProblemText, Status, Summary};
@@ -26,10 +26,6 @@ use chinthe_wire::backend_id;
 
 /// The shortest time between two searches for problems that no client has requested.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
-
-/// A snapshot that is older than this means that the control loop hangs. A running loop publishes
-/// one every 1.1 s or more often.
-const MAX_AGE: Duration = Duration::from_millis(1800);
 
 /// Builds the status from the driver's snapshots, on the background thread. The control loop never
 /// takes the lock of `history`.
@@ -79,7 +75,7 @@ impl Observer {
 
     pub(crate) fn summary(&self, snapshot: &Snapshot) -> Summary {
         let own = self.own_problems(snapshot, &self.counters());
-        snapshot.summary(all_problems(snapshot, &own, clock::now()))
+        snapshot.summary(snapshot.all_problems(&own, clock::now()))
     }
 
     /// The problems that this node sees itself, and that have lasted for long enough.
@@ -118,11 +114,7 @@ impl Observer {
             if let Some(snapshot) = self.snapshot() {
                 let counters = self.counters();
                 let own = self.own_problems(&snapshot, &counters);
-                summaries.send_replace(snapshot.summary(all_problems(
-                    &snapshot,
-                    &own,
-                    snapshot.now,
-                )));
+                summaries.send_replace(snapshot.summary(snapshot.all_problems(&own, snapshot.now)));
                 if !snapshot.is_stopping {
                     logged = log_changes(&own, &snapshot.node.identity.name, logged);
                     down = emit_address_events(&own, &snapshot.core, down);
@@ -138,15 +130,6 @@ impl Observer {
             tokio::time::sleep(SEARCH_PAUSE).await;
         }
     }
-}
-
-/// The problems of all nodes, as of `now`.
-pub(super) fn all_problems(snapshot: &Snapshot, own: &[Problem], now: Time) -> Vec<ProblemText> {
-    let node = &snapshot.node.identity.name;
-    let age = now.since(snapshot.now);
-    let hang = (age > MAX_AGE).then(|| Problem::ControlLoopHangs { age }.describe(node));
-    let others = snapshot.cluster.problems(&snapshot.core, snapshot.now);
-    hang.into_iter().chain(merge(node, own, &others)).collect()
 }
 
 /// The messages of problems, by their kinds and subjects.

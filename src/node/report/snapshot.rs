@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 
@@ -10,8 +11,8 @@ use crate::cluster::roster;
 use crate::cluster::state::ClusterState;
 use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
-use crate::report::observer::all_problems;
 use crate::report::outages;
+use crate::report::problem_watch::merge;
 use crate::services::paths;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
@@ -27,6 +28,10 @@ use chinthe_report::status::{
 };
 use chinthe_report::telemetry::{self, FailoverTrace, Metrics};
 use chinthe_wire::{member_id, vip_id};
+
+/// A snapshot that is older than this means that the control loop hangs. A running loop publishes
+/// one every 1.1 s or more often.
+const MAX_AGE: Duration = Duration::from_millis(1800);
 
 /// A copy of the driver's state, from which other threads build the status. It shares the
 /// configuration and the backends with the driver, so copying takes little time.
@@ -124,7 +129,7 @@ impl Snapshot {
                 .filter(|entry| self.has_effect(entry))
                 .map(shown_override)
                 .collect(),
-            problems: all_problems(self, own, now),
+            problems: self.all_problems(own, now),
             age_ms: now.since(self.now).as_millis() as u64,
             forwarding: self.forwarding.clone(),
             conditions: self.conditions(),
@@ -258,6 +263,18 @@ impl Snapshot {
             Some((vip.name.clone(), missing))
         });
         missing.collect()
+    }
+
+    /// The problems of all nodes, as of `now`. `own` are those that this node reports.
+    pub(super) fn all_problems(&self, own: &[Problem], now: Time) -> Vec<ProblemText> {
+        let node = &self.node.identity.name;
+        let others = self.cluster.problems(&self.core, self.now);
+        let mut problems = merge(node, own, &others);
+        let age = now.since(self.now);
+        if age > MAX_AGE {
+            problems.insert(0, Problem::ControlLoopHangs { age }.describe(node));
+        }
+        problems
     }
 
     /// Whether an override differs from the default, and no other override replaces it.

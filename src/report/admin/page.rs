@@ -16,6 +16,7 @@ use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
 use serde_json::Value;
 
+use self::tables::or_dash;
 use super::context::Context;
 use super::events::StoredEvent;
 use super::http::{Reply, reply, with_header};
@@ -285,10 +286,6 @@ fn event(event: &StoredEvent) -> Markup {
             }
         }
     }
-}
-
-fn or_dash(value: &str) -> &str {
-    if value.is_empty() { "–" } else { value }
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::text::{Table, bytes_text, duration_text};
+use super::phrases::duration_text;
+use super::text::{Table, bytes_text};
 
 /// The document of `/api/v1/connections`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]

@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
+use super::model::{Candidate, Explanation, Member, Vip};
 use super::text::{Table, clean};
-use super::{Candidate, Explanation, Member, Vip};
 
 /// The table of `chinthe explain`: each node's role for the VIP, its faults, its priority and the reason.
 /// `members` that aren't configured for the VIP come last.

@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::text::duration_text;
-use super::{
-    Checked, CheckedPath, Excerpt, InterfaceFault, Majority, Mismatch, MissingSpare, NoSparePlan,
-    PathError, PathFault, Problem, ProblemKind, Unusable, local_port_name,
+use super::phrases::{duration_text, list, names};
+use super::problem_details::{
+    Checked, CheckedPath, InterfaceFault, Majority, Mismatch, MissingSpare, NoSparePlan, PathError,
+    PathFault, Unusable, local_port_name,
 };
+use super::problems::{Problem, ProblemKind};
 use chinthe_config::{Failure, interface_setting};
 use chinthe_core::guard::Part;
 use chinthe_core::{CheckFailure, Shortage};
@@ -1026,47 +1027,11 @@ fn describe_interface(interface: &str, fault: InterfaceFault) -> (String, String
     }
 }
 
-/// Joins the first five entries with `separator`, after `prefix`, and adds "and N more" for the
-/// rest. Empty if there are no entries.
-pub fn list(
-    prefix: &str,
-    entries: impl IntoIterator<Item = impl ToString>,
-    separator: &str,
-) -> String {
-    Excerpt::from_iter(entries).text(prefix, separator, ToString::to_string)
-}
-
-/// Joins names as [`list`] does, each in backquotes.
-pub(super) fn names<'a>(prefix: &str, names: impl IntoIterator<Item = &'a String>) -> String {
-    list(
-        prefix,
-        names.into_iter().map(|name| format!("`{name}`")),
-        ", ",
-    )
-}
-
-impl<T> Excerpt<T> {
-    /// Joins the entries as [`list`] does. `show` gives the text of each one.
-    fn text(&self, prefix: &str, separator: &str, show: impl Fn(&T) -> String) -> String {
-        let first = self
-            .first
-            .iter()
-            .map(show)
-            .collect::<Vec<_>>()
-            .join(separator);
-        match self.more {
-            _ if self.first.is_empty() => String::new(),
-            0 => format!("{prefix}{first}"),
-            more => format!("{prefix}{first} and {more} more"),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::status::tests::{pair, report};
-    use crate::status::{BackendName, Status};
+    use crate::status::{BackendName, Excerpt, Status};
     use std::net::IpAddr;
 
     #[test]

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::{AdminState, Member, MemberState, Status, Summary, Verdict, VipState};
+use super::model::{Member, Status, Summary};
+use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::BackendCounters;
 
 /// The text of `chinthe status`: the verdict, then problems and notes, then aligned tables that are
@@ -389,17 +390,6 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
         Some((size, unit)) => format!("{:.1} {unit}", bytes as f64 / size),
         None => format!("{bytes} B"),
     }
-}
-
-/// Seconds as the nearest whole number of their largest unit.
-pub(crate) fn duration_text(seconds: u64) -> String {
-    let (size, unit) = match seconds {
-        0..=119 => (1, "s"),
-        120..=7199 => (60, "min"),
-        7200..=172_799 => (3600, "h"),
-        _ => (86_400, "days"),
-    };
-    format!("{} {unit}", seconds.saturating_add(size / 2) / size)
 }
 
 pub(crate) fn reply_time_text(time: Option<Duration>) -> String {

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
-use super::problem_text::names;
-use super::{ProblemKind, Status, list};
+use super::model::Status;
+use super::outage::Outage;
+use super::phrases::{list, names};
+use super::problems::ProblemKind;
 
 /// How well the cluster serves, as the first line of the status shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,45 +19,6 @@ pub enum Serving {
     Unknown,
     /// A VIP has no holder, or a service or a local program has an [`Outage`].
     Failing,
-}
-
-/// A measured fact that keeps clients from a service or a local program. If several apply, the first one counts.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
-)]
-#[serde(rename_all = "snake_case")]
-#[strum(serialize_all = "snake_case")]
-pub enum Outage {
-    /// A VIP at which the service listens has no holder.
-    NoHolder,
-    /// A node that gets the service's clients has no usable backend.
-    NoBackend,
-    /// On a node that gets the service's clients, no backend replies to them.
-    SilentBackends,
-    /// The path checks of a port fail on all nodes that get its clients.
-    PortClosed,
-    /// A node that gets clients has the problem `port_full`.
-    Full,
-    /// The tracked check of a local program fails on all nodes that get its clients.
-    CheckFails,
-    /// A reason that only newer versions know.
-    #[serde(other)]
-    Other,
-}
-
-impl Outage {
-    /// The outage in a few words.
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::NoHolder => "No holder",
-            Self::NoBackend => "No usable backend",
-            Self::SilentBackends => "No backend replies",
-            Self::PortClosed => "A port is closed to all nodes that check it",
-            Self::Full => "A port is full, and new clients get no reply",
-            Self::CheckFails => "The local program fails its check",
-            Self::Other => "An outage",
-        }
-    }
 }
 
 impl Status {

@@ -4,14 +4,17 @@
 //! A service is both a frontend and a backend there; one of its backends is a server. Metrics
 //! without a true value here are left out: highest rates, queue times, anything of HTTP or TLS.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use jiff::Timestamp;
 use prometheus::proto::MetricFamily;
 
-use super::backend_counters::Counts;
+use super::backend_counters::{Counts, HealthCounters};
 use super::families::Families;
-use super::metrics::{DaemonCounters, Metrics};
+use super::process::DaemonCounters;
 use crate::status::{Backend, Service, Status};
-use chinthe_core::{AdminState, Verdict};
+use chinthe_core::{AdminState, BackendId, Verdict};
 use chinthe_proxy::{Ending, Rejection};
 use chinthe_wire::backend_id;
 
@@ -19,14 +22,14 @@ pub(super) fn add(
     families: &mut Families<'_>,
     status: &Status,
     daemon: &DaemonCounters,
-    metrics: &Metrics,
+    health: &BTreeMap<BackendId, Arc<HealthCounters>>,
     process: &[MetricFamily],
 ) {
     add_process(families, status, daemon, process);
     for service in status.services.iter().filter(|service| service.enabled) {
         let mut downs = 0;
         for backend in &service.backends {
-            let counters = metrics.backend(backend_id(&service.name, &backend.name));
+            let counters = health.get(&backend_id(&service.name, &backend.name));
             let counts = counters
                 .map(|counters| *counters.counts())
                 .unwrap_or_default();

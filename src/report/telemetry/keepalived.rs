@@ -5,13 +5,19 @@
 //! `ip_address`. A VIP has no virtual router id here, so `vrid` is 0. Metrics of VRRP packets (TTL,
 //! address lists, priority 0, interval) are left out.
 
+use prometheus::IntCounterVec;
+
+use super::counters::Counters;
 use super::families::Families;
-use super::metrics::Metrics;
 use crate::status::Status;
 use chinthe_core::{Verdict, VipState};
 
-pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metrics) {
-    let counters = &metrics.counters;
+pub(super) fn add(
+    families: &mut Families<'_>,
+    status: &Status,
+    counters: &Counters,
+    holds: &IntCounterVec,
+) {
     let messages = |direction| -> f64 {
         let sum = |channel| {
             counters
@@ -60,7 +66,7 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, metrics: &Metric
             );
         }
         let [acquired, released] = ["acquired", "released"]
-            .map(|change| metrics.holds.with_label_values(&[&*vip.name, change]).get());
+            .map(|change| holds.with_label_values(&[&*vip.name, change]).get());
         families.add_all(
             &labels,
             &[

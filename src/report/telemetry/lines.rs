@@ -7,8 +7,8 @@ use std::net::SocketAddr;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::Record;
 use super::log::{Format, LineWriter};
+use super::record::Record;
 use super::syslog::Syslog;
 
 /// The most bytes in one write. A pipe keeps that many in one piece (`PIPE_BUF`), even if other

@@ -28,6 +28,7 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 use self::queue::{Flush, Queue};
 use super::event::EVENTS;
 use super::journal::{self, Journal};
+use super::process::variable;
 use super::record::{Record, Text};
 use super::spans::Tracing;
 use chinthe_config::Failure;
@@ -211,11 +212,6 @@ fn with_crate_names(filter: &str) -> String {
         let part = path.rsplit(['_', ':']).next().unwrap_or(path);
         filter.replace(&format!("chinthe::{part}"), path)
     })
-}
-
-/// The value of an environment variable, unless it is empty.
-pub(super) fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Writes records to the log, in its format.

@@ -14,19 +14,12 @@ use super::backend_counters::HealthCounters;
 use super::counters::Counters;
 use super::exemplars::Exemplars;
 use super::families::{Families, MetricsFormat, Value as _};
+use super::process::DaemonCounters;
 use super::trace_id::FailoverTrace;
 use super::{haproxy, keepalived, status_metrics};
 use crate::status::Status;
 use chinthe_config::{self as config, Config, Detail};
 use chinthe_core::{BackendId, Transition, VipState};
-
-/// The version of this program.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The source revision of this program, if the variable `CHINTHE_REVISION` was set at build time.
-pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
-    Some(revision) => revision,
-    None => "unknown",
-};
 
 /// The backends' metrics that show health checks. With `metrics.detail = "holder"`, a node without
 /// a VIP shows only these of its backends.
@@ -36,28 +29,13 @@ const HEALTH_CHECKS: [&str; 3] = [
     "chinthe_backend_disagreement",
 ];
 
-/// The daemon's counters about its own reporting, since its start.
-#[derive(Debug, Clone, Default)]
-pub struct DaemonCounters {
-    /// Requests to the admin server, by path and HTTP status code.
-    pub admin_requests: Vec<(&'static str, u16, u64)>,
-    /// Trace spans that have ended.
-    pub spans_ended: u64,
-    /// Trace spans that a collector has accepted.
-    pub spans_delivered: u64,
-    /// Log lines that were dropped because standard error was blocked.
-    pub log_lines_dropped: u64,
-    /// Events that are missing in the event stream.
-    pub events_dropped: u64,
-}
-
 /// The metrics of this node. Clones share their counters.
 #[derive(Debug, Clone)]
 pub struct Metrics {
     /// What the driver counts.
     pub counters: Counters,
     /// How often this node has acquired and released each VIP: only `keepalived_compat` shows it.
-    pub(super) holds: IntCounterVec,
+    holds: IntCounterVec,
     process: Arc<ProcessCollector>,
     exemplars: Arc<Mutex<Exemplars>>,
     backends: BTreeMap<BackendId, Arc<HealthCounters>>,
@@ -275,10 +253,10 @@ impl Metrics {
             .for_each(|backend| backend.add_to(families));
         status_metrics::add(families, status, daemon);
         if self.options.haproxy_compat {
-            haproxy::add(families, status, daemon, self, &process);
+            haproxy::add(families, status, daemon, &self.backends, &process);
         }
         if self.options.keepalived_compat {
-            keepalived::add(families, status, self);
+            keepalived::add(families, status, &self.counters, &self.holds);
         }
     }
 }

@@ -39,8 +39,7 @@ use tracing_subscriber::registry::LookupSpan;
 
 use self::export::{BlockingClient, CountingExporter, SpanCounters};
 use super::event::milliseconds;
-use super::log::variable;
-use super::metrics::VERSION;
+use super::process::{VERSION, variable};
 use super::trace_id::FailoverTrace;
 use chinthe_config::Failure;
 use chinthe_core::Transition;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use strum::VariantArray;
 
 use super::families::Families;
-use super::metrics::{DaemonCounters, REVISION, VERSION};
+use super::process::{DaemonCounters, REVISION, VERSION};
 use crate::status::{Backend, Outage, ProblemKind, Service, Status, Vip, local_port_name};
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::{

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::report::observer::all_problems;
 use crate::report::snapshot::VipFacts;
 use crate::setup::{Node, example};
 use chinthe_core::{
@@ -617,8 +616,7 @@ fn two_holders_are_a_problem() {
 #[test]
 fn a_control_loop_hangs_if_its_latest_snapshot_is_too_old() {
     let own = Pair::new().own;
-    let after =
-        |milliseconds| all_problems(&own, &[], own.now + Duration::from_millis(milliseconds));
+    let after = |milliseconds| own.all_problems(&[], own.now + Duration::from_millis(milliseconds));
     assert_eq!(after(1200), []);
     assert_eq!(
         after(2900)[0].message,

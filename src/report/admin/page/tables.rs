@@ -4,11 +4,11 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use super::controls::{move_button, state_buttons};
-use super::or_dash;
 use crate::admin::overrides::OverrideList;
-use crate::status::text::{bytes_text, duration_text, reply_time_text, state_text};
+use crate::status::text::{bytes_text, reply_time_text, state_text};
 use crate::status::{
     AdminState, Backend, Member, MemberState, ProblemKind, Service, Status, Verdict, Vip, VipState,
+    duration_text,
 };
 
 /// With up to this many nodes, each node's verdict on a backend has a column of its own. In larger
@@ -314,4 +314,8 @@ fn view_counts(backend: &Backend) -> Markup {
 
 fn admin_state(state: AdminState) -> Markup {
     html! { span.changed[state != AdminState::Ready] { (state.as_str()) } }
+}
+
+pub(super) fn or_dash(value: &str) -> &str {
+    if value.is_empty() { "–" } else { value }
 }

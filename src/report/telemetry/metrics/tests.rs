@@ -8,6 +8,7 @@ use crate::status::{
     Backend, Check, Excerpt, Grants, Majority, Member, Problem, ProblemKind, Proxy, Service, Track,
     Vip,
 };
+use crate::telemetry::process::{REVISION, VERSION};
 use chinthe_core::{AdminState, Cause, FailureKind, MemberState, Phases, Time, Verdict, VipId};
 use chinthe_wire::backend_id;
 

@@ -1,0 +1,637 @@
+//! The status and its parts, as the JSON has them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::outage::Outage;
+use super::phrases::list;
+use super::problem_details::{Majority, MissingSpare, Peer};
+use super::problem_text::ProblemText;
+use super::problems::ProblemKind;
+use chinthe_core::{AdminState, MemberState, Verdict, VipState};
+use chinthe_proxy::{BackendCounters, ServiceCounters};
+
+/// A node's view of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Status {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The name of the node that this status is from, "this node" in the descriptions below.
+    pub node: String,
+    /// Whether this node can serve, and with a majority also vote.
+    pub ready: bool,
+    /// Which nodes must agree before one holds a VIP: `none` or `majority`.
+    pub quorum: String,
+    /// The numbers of voters that are expected, needed and present; absent without `quorum =
+    /// "majority"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub majority: Option<Majority>,
+    /// All known members, this node included, by name.
+    pub members: Vec<Member>,
+    /// The VIPs, in the configuration's order.
+    pub vips: Vec<Vip>,
+    /// The services, in the configuration's order; those that are not enabled come last and have no
+    /// backends.
+    pub services: Vec<Service>,
+    /// The commands of `[[check]]` on this node.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub checks: Vec<Check>,
+    /// What operators have changed, as long as it has an effect.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overrides: Vec<Override>,
+    /// What is wrong: causes first, then their consequences.
+    pub problems: Vec<ProblemText>,
+    /// The age of this status: milliseconds since the control loop took the snapshot that it is
+    /// built from.
+    pub age_ms: u64,
+    /// What the kernel forwards; absent without a service with `forward = "kernel"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarding: Option<Forwarding>,
+    /// What this node needs to be ready, each with whether it is met.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub conditions: Vec<(String, bool)>,
+    /// How many members the configuration names.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub expected_members: usize,
+    /// Nodes that the configuration names, and from which nothing arrives.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_nodes: Vec<Peer>,
+    /// The nodes that should run, by name, each with whether it is alive.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nodes_up: BTreeMap<String, bool>,
+    /// The configuration's nodes that have stopped in an orderly way, or have not run since a
+    /// reload added them. They are not in `nodes_up`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub stopped_nodes: BTreeSet<String>,
+    /// The nodes in drain or maint, also those that don't run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub drained_nodes: BTreeSet<String>,
+    /// The proxy's figures over all services.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub proxy: Proxy,
+}
+
+/// The proxy's figures over all services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Proxy {
+    /// Threads that relay connections.
+    pub workers: u64,
+    /// Clients' connections that may be open at once, over all services.
+    pub connections_limit: u64,
+    /// How often a worker stopped accepting for a while.
+    pub accept_pauses: u64,
+}
+
+/// The part of the status that the health endpoints and systemd show. Unlike a [`Status`], it takes
+/// no longer to build with many backends.
+#[derive(Debug, Clone, Default)]
+#[allow(missing_docs, reason = "`Status` describes the fields")]
+pub struct Summary {
+    pub cluster: String,
+    pub node: String,
+    pub is_witness: bool,
+    pub admin: AdminState,
+    pub conditions: Vec<(String, bool)>,
+    /// The name of each VIP, and its state on this node.
+    pub vips: Vec<(String, VipState)>,
+    pub problems: Vec<ProblemText>,
+}
+
+/// An operator's change of a backend, a node or a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Override {
+    /// The backend, node or VIP, such as `myweb/web1`, `node ha1` or `vi_1`.
+    pub target: String,
+    /// What the operator has set, such as `drain`, `weight 5` or `moved to ha2`.
+    pub setting: String,
+    /// When the override expires; `None` if it lasts until the next one.
+    pub until: Option<Timestamp>,
+    /// The node on which the operator has set the override.
+    pub by: String,
+}
+
+/// The state of the replication of connections that the kernel forwards.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Forwarding {
+    /// Why this node's kernel does not forward.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing: Option<String>,
+    /// The replicas on this node: open connections of other nodes that it would continue after a
+    /// failover.
+    pub copies: u64,
+    /// Changes of connections that another node has not confirmed. If this node died now, these
+    /// connections would end.
+    pub unconfirmed: u64,
+    /// The time from sending a change of a connection until the slowest node confirms it.
+    pub delay_microseconds: u64,
+}
+
+/// One node of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The name of the node.
+    pub name: String,
+    /// The address at which other nodes reach the member.
+    pub address: String,
+    /// Whether the member is alive.
+    pub state: MemberState,
+    /// The member's version; empty while unknown.
+    pub version: String,
+    /// The digest of the member's configuration in hexadecimal digits; empty while unknown.
+    pub config: String,
+    /// Whether the member is this node.
+    #[serde(rename = "self")]
+    pub own: bool,
+    /// Whether the member only votes and never holds a VIP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
+    /// The state that operators have set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub admin: Option<AdminState>,
+    /// The ids of the secrets that the member accepts; empty while unknown. It encrypts its own
+    /// messages with the first one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secret_ids: Vec<u32>,
+    /// When this node last received a message from the member; `None` for this node itself.
+    #[serde(skip_serializing_if = "is_default")]
+    pub last_seen: Option<Timestamp>,
+}
+
+/// The state of a `[[check]]` on this node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// The name of the check.
+    pub name: String,
+    /// Whether the check succeeds.
+    pub health: Verdict,
+    /// Why the check fails, such as `exit status 1`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// One VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Vip {
+    /// The name of the VIP.
+    pub name: String,
+    /// The VIP's addresses, as in the configuration.
+    pub addresses: Vec<String>,
+    /// The VIP's interface on this node.
+    pub interface: String,
+    /// The first VIP of this VIP's group, whose holder it follows; absent without a group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub leader: Option<String>,
+    /// The VIP's state on this node.
+    pub state: VipState,
+    /// The node that holds the VIP, as far as this node knows.
+    pub holder: Option<String>,
+    /// This node's configured priority.
+    pub base_priority: u8,
+    /// This node's priority with all weights added.
+    pub effective_priority: u8,
+    /// The number of the election that the holder won.
+    pub term: u32,
+    /// When the state on this node last changed.
+    pub since: Timestamp,
+    /// Whether the kernel blocks the VIP when the daemon hangs.
+    pub fence: Fence,
+    /// Why the fence, which blocks the VIP when the daemon hangs, is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fence_missing: Option<String>,
+    /// Grants of the VIP; absent without `quorum = "majority"`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub grants: Option<Grants>,
+    /// Members to which this node does not hand the VIP back yet (failback damping), with the
+    /// seconds left.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub damped: BTreeMap<String, u64>,
+    /// The trace of the latest failover; absent until the holder has published it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
+    /// Open connections that continue on this node although another one holds the VIP; absent if it
+    /// isn't draining here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub draining_connections: Option<u64>,
+    /// With `active = "all"`: the nodes that get new connections, by name, each with its share in
+    /// percent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub shares: BTreeMap<String, u8>,
+    /// The nodes that run path checks through the VIP, by name, each with whether it reaches the
+    /// services.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub path_checks: BTreeMap<String, Verdict>,
+    /// The results of this node's path checks, by the name of the service or local port.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub own_path_checks: BTreeMap<String, bool>,
+    /// All members that are configured for the VIP, by descending priority.
+    pub candidates: Vec<Candidate>,
+    /// Absent if any one node may fail, or if the VIP isn't served.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing_spare: Option<MissingSpare>,
+    /// Whether this node's kernel has all of the VIP's addresses.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub address_present: bool,
+    /// Whether a `notify` command or a routing daemon takes part in a move, which can then take longer.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub moves_externally: bool,
+    /// The TCP ports of local programs whose connections continue through a move.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local_ports: Vec<u16>,
+    /// The outages of local programs while the VIP has a holder, by the name of the port (`443/tcp`)
+    /// or of the tracked check.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub outages: BTreeMap<String, Outage>,
+    /// The open connections at `local_ports`, by the name of each node that has some. The nodes
+    /// count them every 4 to 8 s.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local_connections: BTreeMap<String, u64>,
+    /// What the VIP tracks, with the effect on this node's priority.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tracks: Vec<Track>,
+}
+
+impl Vip {
+    /// The nodes' shares of the new connections, such as `ha1 50 %, ha2 50 %`. `None` without
+    /// `active = "all"`.
+    pub fn shares_text(&self) -> Option<String> {
+        let shares = self
+            .shares
+            .iter()
+            .map(|(node, percent)| format!("{node} {percent} %"));
+        Some(shares.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
+    }
+
+    /// The open connections at `local_ports`, such as `ha1 12, ha2 9`, or `none`. `None` for a VIP
+    /// without such ports.
+    pub fn local_connections_text(&self) -> Option<String> {
+        let counts = self.local_connections.iter();
+        let counts = counts.map(|(node, open)| format!("{node} {open}"));
+        let text = if self.local_connections.is_empty() {
+            "none".into()
+        } else {
+            list("", counts, ", ")
+        };
+        (!self.local_ports.is_empty()).then_some(text)
+    }
+
+    /// The part of the new connections that a node gets, 0 to 1.
+    pub fn share_of(&self, node: &str) -> f64 {
+        let has_share = self.shares.contains_key(node)
+            || self.shares.is_empty() && self.holder.as_deref() == Some(node);
+        f64::from(u8::from(has_share)) / self.shares.len().max(1) as f64
+    }
+
+    /// The results of the path checks, such as `succeeds from ha2, fails from ha3`. `None` without
+    /// a result.
+    pub fn path_text(&self) -> Option<String> {
+        let results = self.path_checks.iter().map(|(node, verdict)| {
+            format!(
+                "{} from {node}",
+                if *verdict == Verdict::Up {
+                    "succeeds"
+                } else {
+                    "fails"
+                }
+            )
+        });
+        Some(list("", results, ", ")).filter(|text| !text.is_empty())
+    }
+}
+
+/// Which members agree that a node holds a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grants {
+    /// Members that grant the VIP to this node now.
+    pub granted_by: Vec<String>,
+    /// The member to which this node has granted the VIP.
+    pub promised_to: Option<String>,
+}
+
+/// Whether the kernel blocks the VIP when the daemon hangs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Fence {
+    /// If the daemon hangs, a packet filter blocks the VIP soon after `hang_timeout`.
+    On,
+    /// The kernel does not block the VIP. The address disappears when its lifetime ends, after a
+    /// few seconds.
+    #[default]
+    Off,
+}
+
+/// A member that is configured for a VIP.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Candidate {
+    /// The name of the candidate.
+    pub node: String,
+    /// The candidate's priority with all weights added.
+    pub effective_priority: u8,
+    /// Whether the candidate can hold the VIP now.
+    pub eligible: bool,
+    /// Whether clients may be connected through the candidate although it doesn't hold the VIP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_ring: bool,
+    /// The candidate's connections that are still open from before a move; absent until they are
+    /// counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub draining_connections: Option<u32>,
+    /// Why the candidate has its role and its priority, for `chinthe explain`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub explanation: Option<Explanation>,
+}
+
+/// Why a node has its role and its priority for a VIP, for `chinthe explain`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Explanation {
+    /// The number of the VIP's faults on the node, such as a closed port. The fewest go first.
+    #[serde(default)]
+    pub faults: u8,
+    /// The node's configured priority.
+    pub base_priority: u8,
+    /// What the tracked services and checks add to the node's priority now. Those that add nothing
+    /// are left out.
+    pub contributions: Vec<Contribution>,
+    /// How many nodes come before this one: the holder, and the candidates that would take over
+    /// earlier.
+    #[serde(default)]
+    pub place: usize,
+    /// Why the node holds the VIP or doesn't, as a sentence.
+    pub reason: String,
+    /// An operator has moved the VIP to the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_destination: bool,
+    /// The holder is about to hand the VIP to the node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_over: bool,
+}
+
+/// What a tracked service or check adds to a node's priority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contribution {
+    /// The name of the service or check.
+    pub name: String,
+    /// The points that are added to the priority. They can be negative.
+    pub points: i32,
+}
+
+/// A service or check that a VIP tracks.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Track {
+    /// What is tracked: `service` or `check`.
+    pub kind: String,
+    /// The name of the service or check.
+    pub name: String,
+    /// What the service or check adds to this node's priority now; 0 if it only decides whether the
+    /// node is eligible.
+    pub weight: i32,
+}
+
+/// One service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Service {
+    /// The name of the service.
+    pub name: String,
+    /// False for a service with `enabled = false` in the configuration. JSON has the field only
+    /// then.
+    #[serde(default = "enabled", skip_serializing_if = "Clone::clone")]
+    pub enabled: bool,
+    /// Clients' connections that are open on this node.
+    pub connections_active: u64,
+    /// Clients' connections that this node has accepted since its start; absent while the proxy has
+    /// no counters for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections_total: Option<u64>,
+    /// Clients' connections that are open on the other nodes. This number is about two seconds old.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub connections_elsewhere: u64,
+    /// Clients' connections that the other nodes have accepted.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub total_elsewhere: u64,
+    /// The service's backends, in the configuration's order.
+    pub backends: Vec<Backend>,
+    /// Whether this node can serve clients of the service: it listens, and a backend is usable.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub up: bool,
+    /// Where the service listens, with consecutive ports as ranges.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub listen: Vec<Ports>,
+    /// Why the service's clients are not served, as far as the problems of all nodes show that.
+    #[serde(skip_serializing_if = "is_default")]
+    pub outage: Option<Outage>,
+    /// Whether this node reports the problem `service_silent`: no backend replies to the service's
+    /// clients.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub silent: bool,
+    /// Whether the kernel forwards the service's connections: `forward = "kernel"`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_forwarded: bool,
+    /// Whether the proxy relays the service's TCP connections. Only then does it count their
+    /// replies, and how they end.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_relayed: bool,
+    /// How many connections the service may have open on a node, if it has a limit of its own.
+    #[serde(skip_serializing_if = "is_default")]
+    pub connections_limit: Option<u64>,
+    /// The service's traffic through this node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub traffic: ServiceCounters,
+}
+
+/// One backend of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Backend {
+    /// The name of the backend.
+    pub name: String,
+    /// The backend's address or name, as in the configuration.
+    pub address: String,
+    /// The addresses to which the backend's DNS name resolves; absent if it has a fixed address.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub endpoints: Vec<Endpoint>,
+    /// Why the DNS lookup of the backend's name fails. The last known addresses stay in use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lookup_failure: Option<String>,
+    /// The verdict of this node's own health checks, which decides where this node sends
+    /// connections.
+    pub health: Verdict,
+    /// Why this node's latest health check failed, while the backend is down: `refused`, `timeout`,
+    /// `HTTP status 503`, … If it is up: why it gets no new connections, although no operator has
+    /// drained it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Since when this daemon has seen the backend down; absent while it is not down.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub down_since: Option<Timestamp>,
+    /// Whether the backend is down only because it has another role than its check asks for, such
+    /// as a database replica. See `tests_role`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_other_role: bool,
+    /// The state that operators have set.
+    pub admin: AdminState,
+    /// The verdict of the majority of the members.
+    pub agreed: Verdict,
+    /// Each member's verdict, by the member's name.
+    pub views: BTreeMap<String, Verdict>,
+    /// The backend's share of new connections: as configured, or as operators have set it.
+    pub weight: u16,
+    /// The open connections from this node to the backend.
+    pub connections_active: u64,
+    /// The connections from this node to the backend since this node's start; absent while the
+    /// proxy has no counters for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections_total: Option<u64>,
+    /// The open connections from the other nodes to the backend. This number is about two seconds
+    /// old.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub connections_elsewhere: u64,
+    /// Whether the backend gets new connections.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub usable: bool,
+    /// Whether the backend has failed this node's latest health check, even if it still counts as up.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub last_check_failed: bool,
+    /// The longest time between two results of the health check, in milliseconds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub check_period_ms: u64,
+    /// Whether this node reports the problem `backend_silent`: the backend has sent its last
+    /// clients no reply.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub silent: bool,
+    /// The backend's traffic through this node; see [`traffic`](Self::traffic()).
+    #[serde(skip_serializing_if = "is_default")]
+    pub traffic: Option<BackendCounters>,
+}
+
+/// An address that the lookup of a backend's name has found.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// Address and port.
+    pub address: String,
+    /// The verdict of this node's health checks.
+    pub health: Verdict,
+    /// Why the latest health check failed, while the address is down.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The address's part of the backend's new connections.
+    pub percent: u8,
+}
+
+impl Backend {
+    /// The backend's traffic through this node. All zero if the node has not reported any.
+    pub fn traffic(&self) -> BackendCounters {
+        self.traffic.clone().unwrap_or_default()
+    }
+    /// The open connections from all nodes to the backend.
+    pub fn cluster_connections(&self) -> u64 {
+        self.connections_active
+            .saturating_add(self.connections_elsewhere)
+    }
+
+    /// The backend's address, with a note if its name can't be looked up.
+    pub(crate) fn address_text(&self) -> String {
+        let note = if self.lookup_failure.is_some() {
+            " (lookup fails)"
+        } else {
+            ""
+        };
+        format!("{}{note}", self.address)
+    }
+
+    /// Whether this node's verdict differs from that of the majority. An unknown verdict does not
+    /// differ.
+    pub fn is_disputed(&self) -> bool {
+        self.health != self.agreed
+            && self.health != Verdict::Unknown
+            && self.agreed != Verdict::Unknown
+    }
+}
+
+/// Consecutive ports of an address, at which a service listens.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ports {
+    /// The address; `0.0.0.0` or `::` for all addresses.
+    pub address: IpAddr,
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    /// The first port and the last one.
+    pub ports: RangeInclusive<u16>,
+}
+
+/// Writes the ports as `80/tcp` if they are on all addresses, or else like `192.0.2.1
+/// 8000-8099/udp`.
+impl fmt::Display for Ports {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.address.is_unspecified() {
+            write!(f, "{} ", self.address)?;
+        }
+        write!(f, "{}", self.ports.start())?;
+        if self.ports.len() > 1 {
+            write!(f, "-{}", self.ports.end())?;
+        }
+        write!(f, "/{}", self.protocol)
+    }
+}
+
+impl Service {
+    /// Where the service listens, such as `80/tcp, 443/tcp`. Ports that it has for IPv4 and IPv6
+    /// appear once.
+    pub fn listen_text(&self) -> String {
+        let texts: BTreeSet<_> = self.listen.iter().map(ToString::to_string).collect();
+        list("", texts, ", ")
+    }
+    /// Clients' connections that are open on all nodes.
+    pub fn cluster_connections(&self) -> u64 {
+        self.connections_active
+            .saturating_add(self.connections_elsewhere)
+    }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+fn enabled() -> bool {
+    true
+}
+
+impl Status {
+    /// Whether any problem is more than a note. Exit status, page and alerts depend on that.
+    pub fn is_degraded(&self) -> bool {
+        self.problems.iter().any(|problem| problem.kind.degrades())
+    }
+
+    /// The entry of the node that this status is from.
+    pub fn own_member(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.own)
+    }
+}
+
+impl Summary {
+    /// The first problem of a kind.
+    pub fn problem(&self, kind: ProblemKind) -> Option<&ProblemText> {
+        self.problems.iter().find(|problem| problem.kind == kind)
+    }
+}
+
+impl From<Status> for Summary {
+    fn from(status: Status) -> Self {
+        let own = status.own_member();
+        Self {
+            is_witness: own.is_some_and(|own| own.witness),
+            admin: own.and_then(|own| own.admin).unwrap_or_default(),
+            vips: status
+                .vips
+                .into_iter()
+                .map(|vip| (vip.name, vip.state))
+                .collect(),
+            cluster: status.cluster,
+            node: status.node,
+            conditions: status.conditions,
+            problems: status.problems,
+        }
+    }
+}
