@@ -2,7 +2,7 @@
 
 use super::{Case, Finding, Level};
 use chinthe_core::Verdict;
-use chinthe_report::status::{ProblemKind, ProblemText};
+use chinthe_report::status::{ProblemKind, ProblemText, SubjectKind};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
     if case.daemon_hangs {
@@ -53,7 +53,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         });
         // An error would send the operator to the wrong host.
         let is_about_firewall = problem.kind == ProblemKind::ForwardingBlocked
-            || problem.kind == ProblemKind::PathFails && problem.nodes.contains(&problem.subject);
+            || problem.kind == ProblemKind::PathFails && problem.subject.kind == SubjectKind::Node;
         let is_elsewhere = is_about_firewall && !problem.nodes.contains(&status.node);
         if is_elsewhere || problem.kind == ProblemKind::NoSpare {
             finding.level = Level::Warning;

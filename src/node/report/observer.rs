@@ -20,7 +20,9 @@ use crate::cluster::gossip_keys;
 use chinthe_core::{Core, Verdict};
 use chinthe_privileged::clock;
 use chinthe_proxy::{Counters, Proxy};
-use chinthe_report::status::{BackendName, Problem, ProblemKind, ProblemText, Status, Summary};
+use chinthe_report::status::{
+    BackendName, Problem, ProblemKind, ProblemText, Status, Subject, Summary,
+};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::backend_id;
 
@@ -133,7 +135,7 @@ impl Observer {
 }
 
 /// The messages of problems, by their kinds and subjects.
-type Messages = BTreeMap<(ProblemKind, String), String>;
+type Messages = BTreeMap<(ProblemKind, Subject), String>;
 
 /// Logs each problem that has begun since `before` with its hint, and each one that has ended.
 /// Returns the present ones.

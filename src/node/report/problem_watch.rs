@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use chinthe_core::Time;
-use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText};
+use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText, Subject};
 
 /// The time since when this node has seen each of its current problems, by the problem's kind and
 /// subject.
 #[derive(Debug, Default)]
-pub(crate) struct ProblemWatch(BTreeMap<(ProblemKind, String), Time>);
+pub(crate) struct ProblemWatch(BTreeMap<(ProblemKind, Subject), Time>);
 
 impl ProblemWatch {
     /// Takes the problems that were `found` now, and returns those that have lasted for their
@@ -20,7 +20,8 @@ impl ProblemWatch {
         let before = std::mem::take(&mut self.0);
         found.retain(|problem| {
             let kind = problem.kind();
-            let key = (kind, problem.describe("").subject);
+            // All these problems are reported by this node, so the key doesn't need its name.
+            let key = (kind, problem.subject(""));
             let since = *before.get(&key).unwrap_or(&now);
             self.0.insert(key, since);
             let concerns_start = matches!(
@@ -68,7 +69,7 @@ pub(crate) fn merge(node: &str, own: &[Problem], others: &[(&str, &Problem)]) ->
     let refused = problems
         .iter()
         .filter(|problem| problem.kind == ProblemKind::PeerRefused);
-    let refused: Vec<String> = refused.map(|problem| problem.subject.clone()).collect();
+    let refused: Vec<Subject> = refused.map(|problem| problem.subject.clone()).collect();
     problems.retain(|problem| {
         !matches!(
             problem.kind,

@@ -17,7 +17,7 @@ use chinthe_core::{
 };
 use chinthe_proxy::Counters;
 use chinthe_report::status::{
-    BackendName, Checked, InterfaceFault, Problem, ProblemKind, Unusable,
+    BackendName, Checked, InterfaceFault, Problem, ProblemKind, Subject, SubjectKind, Unusable,
 };
 use chinthe_wire::member_id;
 
@@ -245,14 +245,18 @@ impl Search<'_> {
             });
         }
 
-        let mut drained = Vec::from_iter(snapshot.drained_nodes());
+        let mut drained = Vec::new();
+        for node in snapshot.drained_nodes() {
+            drained.push(SubjectKind::Member.named(&node));
+        }
         for service in snapshot.core.services() {
             let backends = service
                 .backends()
                 .iter()
                 .filter(|backend| backend.admin() != AdminState::Ready);
-            drained
-                .extend(backends.map(|backend| BackendName::from((service, backend)).to_string()));
+            for backend in backends {
+                drained.push(Subject::from(&BackendName::from((service, backend))));
+            }
         }
         if !drained.is_empty() {
             found.push(Problem::Drained {

@@ -19,8 +19,10 @@ mod phrases;
 mod problem_details;
 mod problem_text;
 mod problems;
+mod subject;
 pub mod text;
 mod verdict;
+mod wording;
 
 pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
@@ -30,11 +32,12 @@ pub use self::outage::Outage;
 pub(crate) use self::phrases::duration_text;
 pub use self::phrases::{Excerpt, list};
 pub use self::problem_details::*;
-pub use self::problem_text::{
-    APPLY_COMMAND, ProblemText, describe_shortage, describe_silent_network, diff_command,
-};
+pub use self::problem_text::ProblemText;
 pub use self::problems::*;
+pub use self::subject::{Subject, SubjectKind};
 pub use self::verdict::Serving;
+pub use self::wording::cluster::{APPLY_COMMAND, diff_command};
+pub use self::wording::vip::{describe_shortage, describe_silent_network};
 
 #[cfg(test)]
 pub(crate) mod tests {

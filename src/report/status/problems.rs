@@ -4,7 +4,7 @@
 //! daemon reports it after the time in the table, so that a planned move or a start is no problem.
 //! Nodes send each other the kinds that only one node can see, and equal problems of several nodes
 //! are shown as one. So a problem must not contain values that change all the time.
-//! `problem_text.rs` has the sentences.
+//! The files of `wording/` have the sentences.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -17,6 +17,8 @@ use super::problem_details::{
     BackendName, Checked, InterfaceFault, Majority, Mismatch, MissingSpare, PathFault, Peer,
     Unusable,
 };
+use super::subject::{Subject, SubjectKind};
+use super::wording::{self, message::Wording};
 use chinthe_config::Failure;
 use chinthe_core::guard::Part;
 use chinthe_core::{CheckFailure, CommandFailure, Mac};
@@ -46,7 +48,8 @@ enum Scope {
 
 macro_rules! problems {
     ($($kind:ident($($field:ident: $type:ty),*)
-        $name:literal $severity:ident $scope:ident after $seconds:literal s: $meaning:literal;)*) => {
+        $name:literal $severity:ident $scope:ident after $seconds:literal s: $meaning:literal
+        => $file:ident::$function:ident;)*) => {
         /// Something that an operator should repair, or at least know.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[allow(missing_docs)]
@@ -62,6 +65,14 @@ macro_rules! problems {
                 match self {
                     $(Self::$kind { .. } => ProblemKind::$kind,)*
                     Self::Other(_) => ProblemKind::Other,
+                }
+            }
+
+            /// The message and the hint of the problem if `node` reports it.
+            pub(super) fn wording(&self, node: &str) -> Wording {
+                match self {
+                    $(Self::$kind { $($field),* } => wording::$file::$function(node, $($field),*),)*
+                    Self::Other(kind) => wording::node::unknown_kind(node, kind),
                 }
             }
         }
@@ -108,134 +119,198 @@ macro_rules! problems {
 }
 
 // Each row has the variant with its fields, its name in JSON and metrics, its `Severity`, its
-// `Scope`, and the time after which it is reported. The most urgent kinds come first.
+// `Scope`, the time after which it is reported, its meaning, and its function in `wording/`.
+// The most urgent kinds come first.
 problems! {
     ControlLoopHangs(age: Duration) "control_loop_hangs" Degraded Cluster after 0 s:
-        "The control loop of the node that was asked hangs.";
+        "The control loop of the node that was asked hangs."
+        => node::control_loop_hangs;
     NodeStarting() "node_starting" Degraded Cluster after 0 s:
-        "The node that was asked has just started, and can't tell yet whether all is well.";
+        "The node that was asked has just started, and can't tell yet whether all is well."
+        => node::node_starting;
     NodeNotReady(unmet: Vec<String>) "node_not_ready" Degraded Node after 0 s:
-        "A node can't serve.";
+        "A node can't serve."
+        => node::node_not_ready;
     VipWithoutHolder(vip: String, reasons: Excerpt<(String, String)>, is_address_answered: bool) "vip_without_holder" Degraded Cluster after 1 s:
-        "No node holds a VIP.";
+        "No node holds a VIP."
+        => vip::vip_without_holder;
     VipConflict(vip: String, holders: BTreeSet<String>) "vip_conflict" Degraded Cluster after 1 s:
-        "Several nodes hold a VIP.";
+        "Several nodes hold a VIP."
+        => vip::vip_conflict;
     VipUsedElsewhere(vip: String, mac: Mac) "vip_used_elsewhere" Degraded Node after 0 s:
-        "A machine outside the cluster uses the address of a VIP.";
+        "A machine outside the cluster uses the address of a VIP."
+        => vip::vip_used_elsewhere;
     ClientsUnreachable(vip: String, interface: String, is_alone: bool) "clients_unreachable" Degraded Node after 1 s:
-        "A node does not reach the network of a VIP. Another node does, or the node has lost all others at the same time.";
+        "A node does not reach the network of a VIP. Another node does, or the node has lost all others at the same time."
+        => vip::clients_unreachable;
     ConnectionTableFull(size: u64) "connection_table_full" Degraded Node after 0 s:
-        "The kernel's table of tracked connections is full, so it drops the packets of new ones.";
+        "The kernel's table of tracked connections is full, so it drops the packets of new ones."
+        => node::connection_table_full;
     PathFails(fault: PathFault) "path_fails" Degraded Node after 0 s:
-        "A node can't connect to a service as a client does: through a VIP, at another node, or from a VIP to a backend.";
+        "A node can't connect to a service as a client does: through a VIP, at another node, or from a VIP to a backend."
+        => path::path_fails;
     VipAddressAdded(vip: String, address: String) "vip_address_added" Degraded Node after 0 s:
-        "Another program adds the address of a VIP to a node.";
+        "Another program adds the address of a VIP to a node."
+        => vip::vip_address_added;
     AddressPending(vip: String, address: IpAddr) "address_pending" Degraded Node after 1 s:
-        "The holder of a VIP has not acquired an address that a reload has added.";
+        "The holder of a VIP has not acquired an address that a reload has added."
+        => vip::address_pending;
     ServiceWithoutBackend(service: String, backends: Excerpt<(String, Unusable)>) "service_without_backend" Degraded Node after 0 s:
-        "No backend of a service is usable, or none has passed its last health check.";
+        "No backend of a service is usable, or none has passed its last health check."
+        => service::service_without_backend;
     ServiceSilent(service: String) "service_silent" Degraded Node after 0 s:
-        "All backends that get the clients of a service are silent.";
+        "All backends that get the clients of a service are silent."
+        => service::service_silent;
     NoMajority(cluster: String, majority: Majority) "no_majority" Degraded Cluster after 0 s:
-        "Too few nodes are present to hold a VIP.";
+        "Too few nodes are present to hold a VIP."
+        => cluster::no_majority;
     VotersDiffer(member: String) "voters_differ" Degraded Cluster after 0 s:
-        "The lists of voters of two nodes differ by more than one node, so these nodes give each other no votes.";
+        "The lists of voters of two nodes differ by more than one node, so these nodes give each other no votes."
+        => cluster::voters_differ;
     NodeUnlisted(member: String) "node_unlisted" Degraded Cluster after 0 s:
-        "A majority is needed, and a running node is not in `[cluster.nodes]`. Its vote doesn't count.";
+        "A majority is needed, and a running node is not in `[cluster.nodes]`. Its vote doesn't count."
+        => cluster::node_unlisted;
     VoterStarting(member: String) "voter_starting" Degraded Cluster after 0 s:
-        "Another node doesn't vote yet, because it has just started or turned the quorum on.";
+        "Another node doesn't vote yet, because it has just started or turned the quorum on."
+        => cluster::voter_starting;
     NameTaken(peer: Peer) "name_taken" Degraded Node after 0 s:
-        "Two nodes have the same name.";
+        "Two nodes have the same name."
+        => cluster::name_taken;
     PeerRefused(peer: Peer, mismatch: Mismatch) "peer_refused" Degraded Node after 0 s:
-        "A node has another secret, another cluster name or an incompatible version.";
+        "A node has another secret, another cluster name or an incompatible version."
+        => cluster::peer_refused;
     MemberLost(member: String, is_named: bool) "member_lost" Degraded Node after 1 s:
-        "A member is silent.";
+        "A member is silent."
+        => cluster::member_lost;
     MemberMissing(peer: Peer) "member_missing" Degraded Node after 5 s:
-        "Nothing arrives from a node that the configuration names.";
+        "Nothing arrives from a node that the configuration names."
+        => cluster::member_missing;
     OneWayTraffic(member: String, sender: Option<String>) "one_way_traffic" Degraded Node after 3 s:
-        "A node receives another one's messages, but not the other way round.";
+        "A node receives another one's messages, but not the other way round."
+        => cluster::one_way_traffic;
     InterfaceUnusable(vip: String, interface: String, fault: InterfaceFault) "interface_unusable" Degraded Node after 3 s:
-        "A node can't hold a VIP because of the VIP's interface.";
+        "A node can't hold a VIP because of the VIP's interface."
+        => vip::interface_unusable;
     ListenerMissing(service: String, failure: Failure) "listener_missing" Degraded Node after 0 s:
-        "A service listens only at addresses that neither a VIP nor the node has, or a node could not open its port again after a crash.";
+        "A service listens only at addresses that neither a VIP nor the node has, or a node could not open its port again after a crash."
+        => service::listener_missing;
     ForwardingMissing(failure: Failure) "forwarding_missing" Degraded Node after 3 s:
-        "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`.";
+        "The kernel of a node does not forward the connections of a service with `forward = \"kernel\"`."
+        => node::forwarding_missing;
     ForwardingBlocked(service: String, chain: String) "forwarding_blocked" Degraded Node after 3 s:
-        "The firewall of a node has no rule that admits the clients of a service with `forward = \"kernel\"`.";
+        "The firewall of a node has no rule that admits the clients of a service with `forward = \"kernel\"`."
+        => service::forwarding_blocked;
     ForwardingOverridden(address: SocketAddr) "forwarding_overridden" Degraded Node after 0 s:
-        "A NAT rule of another program translates connections of a service with `forward = \"kernel\"`. They end with their node.";
+        "A NAT rule of another program translates connections of a service with `forward = \"kernel\"`. They end with their node."
+        => node::forwarding_overridden;
     BackendOnNode(backend: BackendName, address: IpAddr) "backend_on_node" Degraded Node after 0 s:
-        "A backend of a service with `forward = \"kernel\"` has an address of a node. It gets no clients.";
+        "A backend of a service with `forward = \"kernel\"` has an address of a node. It gets no clients."
+        => backend::backend_on_node;
     FewSourcePorts(backend: BackendName, vip: IpAddr) "few_source_ports" Degraded Node after 1 s:
-        "A backend of a service with `forward = \"kernel\"` has 40,000 connections through one VIP. The kernel may find no source port for new ones.";
+        "A backend of a service with `forward = \"kernel\"` has 40,000 connections through one VIP. The kernel may find no source port for new ones."
+        => backend::few_source_ports;
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
-        "The firewall of a new holder drops the packets of connections that are still open on the old holder.";
+        "The firewall of a new holder drops the packets of connections that are still open on the old holder."
+        => node::draining_blocked;
     ProcessUnconfined(process: String, error: String) "process_unconfined" Degraded Node after 0 s:
-        "The guard or the forwarder of a node could not change its user, drop capabilities, or install its seccomp filter.";
+        "The guard or the forwarder of a node could not change its user, drop capabilities, or install its seccomp filter."
+        => node::process_unconfined;
     KernelRefuses(part: Part, error: String) "kernel_refuses" Degraded Node after 1 s:
-        "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, its multicast advertisements, or the rules for `share_port` or `active = \"all\"`.";
+        "The kernel of a node refuses a part of a VIP: one of its `routes`, its tunnel, its multicast advertisements, or the rules for `share_port` or `active = \"all\"`."
+        => node::kernel_refuses;
     OutOfResources() "out_of_resources" Degraded Node after 0 s:
-        "A node has no file descriptor or memory left.";
+        "A node has no file descriptor or memory left."
+        => node::out_of_resources;
     ConnectionLimit(service: String, main_source: Option<String>, is_own_limit: bool) "connection_limit" Degraded Node after 1 s:
-        "A service or a node has as many connections as it may have.";
+        "A service or a node has as many connections as it may have."
+        => service::connection_limit;
     PortFull(service: String) "port_full" Degraded Node after 4 s:
-        "A service or a port of `local_ports` is full on a node, and its new clients get no reply there.";
+        "A service or a port of `local_ports` is full on a node, and its new clients get no reply there."
+        => service::port_full;
     BackendSilent(backend: BackendName, only_at: Option<SocketAddr>) "backend_silent" Degraded Node after 0 s:
-        "Ten clients in a row, over at least 10 s, have sent something to a backend, and have got no byte from it.";
+        "Ten clients in a row, over at least 10 s, have sent something to a backend, and have got no byte from it."
+        => backend::backend_silent;
     NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Node after 0 s:
-        "A command of `notify` has failed for the present state of its VIP, and has not succeeded since.";
+        "A command of `notify` has failed for the present state of its VIP, and has not succeeded since."
+        => vip::notify_failed;
     CheckFails(check: String, checked: Checked, failure: Option<CommandFailure>) "check_fails" Degraded Node after 0 s:
-        "A `[[check]]` fails.";
+        "A `[[check]]` fails."
+        => check::check_fails;
     BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool) "backend_down" Degraded Node after 0 s:
-        "A backend is down.";
+        "A backend is down."
+        => backend::backend_down;
     BackendAddressDown(backend: BackendName, address: SocketAddr, failure: CheckFailure) "backend_address_down" Degraded Node after 0 s:
-        "An address of a backend's name is down, while another one is up.";
+        "An address of a backend's name is down, while another one is up."
+        => backend::backend_address_down;
     LookupFails(backend: BackendName, name: String, reason: String) "lookup_fails" Degraded Node after 5 s:
-        "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts.";
+        "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts."
+        => backend::lookup_fails;
     ReloadRefused(error: String) "reload_refused" Degraded Node after 0 s:
-        "A node has refused its new configuration and uses the old one.";
+        "A node has refused its new configuration and uses the old one."
+        => node::reload_refused;
     ConfigurationDiffers(member: String, address: IpAddr) "configuration_differs" Degraded Cluster after 5 s:
-        "A member has another configuration.";
+        "A member has another configuration."
+        => cluster::configuration_differs;
     ClocksDiffer(member: String, difference: Duration) "clocks_differ" Degraded Cluster after 3 s:
-        "The clocks of two nodes differ.";
+        "The clocks of two nodes differ."
+        => cluster::clocks_differ;
     PathAvoided(vip: String) "path_avoided" Degraded Node after 0 s:
-        "A node doesn't take a VIP back, because other nodes could not reach the services through it.";
+        "A node doesn't take a VIP back, because other nodes could not reach the services through it."
+        => path::path_avoided;
     NoSpare(vips: Excerpt<String>, missing: MissingSpare) "no_spare" Degraded Cluster after 1 s:
-        "The failure of one more node would end the service of a VIP.";
+        "The failure of one more node would end the service of a VIP."
+        => vip::no_spare;
     NoSparePlanned(vips: Excerpt<String>, missing: MissingSpare) "no_spare_planned" Note Cluster after 0 s:
-        "A VIP has no spare node because of a drain, or because the configuration provides for none.";
+        "A VIP has no spare node because of a drain, or because the configuration provides for none."
+        => vip::no_spare;
     NodeStopped(member: String) "node_stopped" Note Cluster after 0 s:
-        "A node that the configuration names has stopped cleanly, and has not started again.";
-    Drained(targets: Excerpt<String>) "drained" Note Cluster after 0 s:
-        "An operator has set nodes or backends to drain or maint.";
+        "A node that the configuration names has stopped cleanly, and has not started again."
+        => cluster::node_stopped;
+    Drained(targets: Excerpt<Subject>) "drained" Note Cluster after 0 s:
+        "An operator has set nodes or backends to drain or maint."
+        => cluster::drained;
     LimitNear(service: Option<String>) "limit_near" Note Node after 30 s:
-        "A service or a node has more than 80 % of the connections that it may have.";
+        "A service or a node has more than 80 % of the connections that it may have."
+        => service::limit_near;
     BackendRefuses(backend: BackendName) "backend_refuses" Note Node after 25 s:
-        "Connections of clients to a backend fail again and again, although it passes its health check.";
+        "Connections of clients to a backend fail again and again, although it passes its health check."
+        => backend::backend_refuses;
     ReplicaSilent(check: String, failure: CheckFailure) "replica_silent" Note Node after 0 s:
-        "A check with `passes_on = \"one\"` passes on another node, and gets no reply on this one.";
+        "A check with `passes_on = \"one\"` passes on another node, and gets no reply on this one."
+        => check::replica_silent;
     AddressDiffers(member: String, address: IpAddr, configured: IpAddr) "address_differs" Note Cluster after 3 s:
-        "A node has another address than `[cluster.nodes]` says.";
+        "A node has another address than `[cluster.nodes]` says."
+        => cluster::address_differs;
     NodeUnknown(name: String, option: String) "node_unknown" Note Cluster after 5 s:
-        "An option has a value for a name that no node has, and a node has no value of its own.";
+        "An option has a value for a name that no node has, and a node has no value of its own."
+        => cluster::node_unknown;
     BackendUnavailable(backend: BackendName, failure: CheckFailure) "backend_unavailable" Note Node after 0 s:
-        "A backend has another role than a check with `tests_role` asks for, and another one serves.";
+        "A backend has another role than a check with `tests_role` asks for, and another one serves."
+        => backend::backend_unavailable;
     ListenAddressUnknown(vip: String, address: IpAddr) "listen_address_unknown" Note Cluster after 0 s:
-        "No service listens at an address of a VIP that tracks a service, or has one at another address.";
+        "No service listens at an address of a VIP that tracks a service, or has one at another address."
+        => vip::listen_address_unknown;
     SubnetUnknown(vip: String, interface: String) "subnet_unknown" Note Node after 3 s:
-        "A node has no route to the subnet of a VIP.";
+        "A node has no route to the subnet of a VIP."
+        => vip::subnet_unknown;
     PathCheckBlocked(service: String, address: SocketAddr, are_clients_seen: bool) "path_check_blocked" Note Node after 3 s:
-        "A path check fails at a port where clients arrive, or at the own address of every node.";
+        "A path check fails at a port where clients arrive, or at the own address of every node."
+        => path::path_check_blocked;
     ForwardingUncertain(service: String, chain: String) "forwarding_uncertain" Note Node after 3 s:
-        "The firewall of a node drops forwarded packets by default. It has a rule that may or may not admit the clients of a service with `forward = \"kernel\"`.";
+        "The firewall of a node drops forwarded packets by default. It has a rule that may or may not admit the clients of a service with `forward = \"kernel\"`."
+        => service::forwarding_uncertain;
     DrainingUnavailable(vip: String, refusal: Option<String>) "draining_unavailable" Note Node after 0 s:
-        "A planned move resets the connections of the proxy and at `local_ports`, because the nodes can't pass packets to each other.";
+        "A planned move resets the connections of the proxy and at `local_ports`, because the nodes can't pass packets to each other."
+        => vip::draining_unavailable;
     NodeLate() "node_late" Note Node after 0 s:
-        "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`.";
+        "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`."
+        => node::node_late;
     SecretChanges(used: u32, others: Vec<u32>) "secret_changes" Note Node after 0 s:
-        "A node accepts two secrets, because the cluster's secret is being changed.";
+        "A node accepts two secrets, because the cluster's secret is being changed."
+        => node::secret_changes;
     HandBackDelayed(vip: String, member: String) "hand_back_delayed" Note Node after 1 s:
-        "A VIP does not return to its usual node yet, because that node has lost it repeatedly.";
+        "A VIP does not return to its usual node yet, because that node has lost it repeatedly."
+        => vip::hand_back_delayed;
 }
 
 impl ProblemKind {
@@ -257,6 +332,92 @@ impl ProblemKind {
 }
 
 impl Problem {
+    /// What the problem is about if `node` reports it.
+    pub fn subject(&self, node: &str) -> Subject {
+        match self {
+            Self::LimitNear { service: None }
+            | Self::Other(_)
+            | Self::ControlLoopHangs { .. }
+            | Self::NodeStarting {}
+            | Self::NodeNotReady { .. }
+            | Self::ConnectionTableFull { .. }
+            | Self::ForwardingMissing { .. }
+            | Self::KernelRefuses { .. }
+            | Self::ForwardingOverridden { .. }
+            | Self::NodeLate {}
+            | Self::DrainingBlocked {}
+            | Self::OutOfResources {}
+            | Self::ReloadRefused { .. }
+            | Self::SecretChanges { .. }
+            | Self::NameTaken { .. } => SubjectKind::Node.named(node),
+            Self::NoMajority { cluster, .. } => SubjectKind::Cluster.named(cluster),
+            Self::ProcessUnconfined { process, .. } => SubjectKind::Process.named(process),
+            Self::VotersDiffer { member }
+            | Self::NodeUnlisted { member }
+            | Self::VoterStarting { member }
+            | Self::MemberLost { member, .. }
+            | Self::OneWayTraffic { member, .. }
+            | Self::ConfigurationDiffers { member, .. }
+            | Self::ClocksDiffer { member, .. }
+            | Self::NodeStopped { member }
+            | Self::AddressDiffers { member, .. } => SubjectKind::Member.named(member),
+            Self::VipWithoutHolder { vip, .. }
+            | Self::VipConflict { vip, .. }
+            | Self::VipUsedElsewhere { vip, .. }
+            | Self::ClientsUnreachable { vip, .. }
+            | Self::VipAddressAdded { vip, .. }
+            | Self::AddressPending { vip, .. }
+            | Self::InterfaceUnusable { vip, .. }
+            | Self::NotifyFailed { vip, .. }
+            | Self::PathAvoided { vip }
+            | Self::ListenAddressUnknown { vip, .. }
+            | Self::SubnetUnknown { vip, .. }
+            | Self::DrainingUnavailable { vip, .. }
+            | Self::HandBackDelayed { vip, .. } => SubjectKind::Vip.named(vip),
+            Self::LimitNear {
+                service: Some(service),
+            }
+            | Self::ServiceWithoutBackend { service, .. }
+            | Self::ServiceSilent { service }
+            | Self::ListenerMissing { service, .. }
+            | Self::ForwardingBlocked { service, .. }
+            | Self::ConnectionLimit { service, .. }
+            | Self::PortFull { service }
+            | Self::PathCheckBlocked { service, .. }
+            | Self::ForwardingUncertain { service, .. } => SubjectKind::Service.named(service),
+            Self::CheckFails { check, .. } | Self::ReplicaSilent { check, .. } => {
+                SubjectKind::Check.named(check)
+            }
+            Self::BackendOnNode { backend, .. }
+            | Self::FewSourcePorts { backend, .. }
+            | Self::BackendSilent { backend, .. }
+            | Self::BackendDown { backend, .. }
+            | Self::BackendAddressDown { backend, .. }
+            | Self::LookupFails { backend, .. }
+            | Self::BackendRefuses { backend }
+            | Self::BackendUnavailable { backend, .. } => backend.into(),
+            Self::PeerRefused { peer, .. } | Self::MemberMissing { peer } => {
+                SubjectKind::Member.named(&peer.name)
+            }
+            Self::NodeUnknown { name, .. } => SubjectKind::Member.named(name),
+            Self::NoSpare { vips, .. } | Self::NoSparePlanned { vips, .. } => {
+                SubjectKind::Vip.named(vips.first.first().map_or("", String::as_str))
+            }
+            Self::Drained { targets } => match targets.first.first() {
+                Some(target) => target.clone(),
+                None => SubjectKind::Node.named(node),
+            },
+            Self::PathFails { fault } => match fault {
+                PathFault::Check { service, .. } => SubjectKind::Service.named(service),
+                PathFault::NoListener { vip, .. }
+                | PathFault::Spreading { vip, .. }
+                | PathFault::DefaultRoute { vip }
+                | PathFault::Gateway { vip } => SubjectKind::Vip.named(vip),
+                PathFault::Firewall { .. } => SubjectKind::Node.named(node),
+            },
+        }
+    }
+
     /// The problem of a peer whose messages are refused, if an operator can remove the reason.
     pub fn of_refused(peer: Peer, reject: Reject) -> Option<Self> {
         let mismatch = match reject {

@@ -8,7 +8,9 @@ use strum::VariantArray;
 
 use super::families::Families;
 use super::process::{DaemonCounters, REVISION, VERSION};
-use crate::status::{Backend, Outage, ProblemKind, Service, Status, Vip, local_port_name};
+use crate::status::{
+    Backend, Outage, ProblemKind, Service, Status, SubjectKind, Vip, local_port_name,
+};
 use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 use chinthe_proxy::{
     CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, FIRST_BYTE_BOUNDS, Histogram,
@@ -159,11 +161,10 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
         if is_own && problem.kind.degrades() {
             // If several nodes have the same problem with themselves, the merged problem has the
             // first of them as its subject. Use this node's name instead.
-            let is_of_node = problem.nodes.first() == Some(&problem.subject);
-            let subject = if is_of_node {
-                &status.node
+            let subject = if problem.subject.kind == SubjectKind::Node {
+                status.node.clone()
             } else {
-                &problem.subject
+                problem.subject.to_string()
             };
             *counts
                 .entry((problem.kind, subject, &problem.unreachable))
@@ -171,7 +172,7 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
         }
     }
     for ((kind, subject, unreachable), count) in counts {
-        let mut labels = vec![("kind", kind.as_str()), ("subject", subject)];
+        let mut labels = vec![("kind", kind.as_str()), ("subject", &subject)];
         labels.extend(unreachable.as_deref().map(|node| ("unreachable", node)));
         families.add("chinthe_node_problems", &labels, count,
             "Problems that this node has found itself, without notes. The subject is a node, VIP, service, backend or check. No series without a problem.");

@@ -336,6 +336,22 @@ fn every_documented_family_is_there_with_its_type() {
 }
 
 #[test]
+fn a_service_with_the_name_of_a_node_stays_the_subject_of_its_problem() {
+    let problem = Problem::PortFull {
+        service: "db".into(),
+    };
+    let status = Status {
+        node: "ha1".into(),
+        problems: vec![problem.describe_shared(vec!["db".into(), "ha1".into()], "ha1")],
+        ..status()
+    };
+    assert_eq!(
+        scrape(&metrics(), &status).of("chinthe_node_problems"),
+        ["chinthe_node_problems{kind=\"port_full\",subject=\"db\"}"]
+    );
+}
+
+#[test]
 fn the_problems_of_a_node_have_their_subjects_and_leave_out_notes_and_other_nodes() {
     let lost = |member: &str, seen_by: &str| {
         let problem = Problem::MemberLost {

@@ -1,0 +1,188 @@
+//! The messages and hints for problems of backends.
+
+use std::net::{IpAddr, SocketAddr};
+
+use super::message::{RESTRICTIONS, Wording};
+use crate::status::phrases::list;
+use crate::status::problem_details::{BackendName, Unusable};
+use chinthe_core::CheckFailure;
+
+pub(crate) fn backend_on_node(_node: &str, backend: &BackendName, address: &IpAddr) -> Wording {
+    Wording::of_cluster(
+        format!(
+            "`{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
+        ),
+        "move the backend to another machine, or use `forward = \"proxy\"`",
+    )
+}
+
+pub(crate) fn few_source_ports(node: &str, backend: &BackendName, vip: &IpAddr) -> Wording {
+    Wording::of_node(
+        format!(
+            "the source ports of {vip} for `{backend}` run out on `{node}`; new clients may get no answer"
+        ),
+        "add backend addresses or VIPs; for UDP, a shorter `timeout.client` helps, too",
+    )
+}
+
+pub(crate) fn backend_silent(
+    node: &str,
+    backend: &BackendName,
+    only_at: &Option<SocketAddr>,
+) -> Wording {
+    Wording::of_node(
+        format!(
+            "`{backend}`{} has sent no reply to the last 10 clients of `{node}`",
+            list(" at ", only_at, ", ")
+        ),
+        &format!(
+            "look at the backend and its log; `chinthe drain {backend}` takes it out, and a `check` that sends a request does that by itself; \
+                port scanners can cause this if there are no other clients; for a protocol without replies, set `replies = false`"
+        ),
+    )
+}
+
+pub(crate) fn backend_unavailable(
+    _node: &str,
+    backend: &BackendName,
+    failure: &CheckFailure,
+) -> Wording {
+    Wording::of_cluster(
+        format!("`{backend}` has another role: {failure}"),
+        "it gets clients when it passes the check",
+    )
+}
+
+pub(crate) fn backend_down(
+    node: &str,
+    backend: &BackendName,
+    address: &str,
+    failure: &Option<CheckFailure>,
+    is_reached_elsewhere: &bool,
+) -> Wording {
+    let (reason, hint) = describe_failure(failure.as_ref(), *is_reached_elsewhere);
+    let down = format!("`{backend}` ({address}) is down");
+    if *is_reached_elsewhere {
+        Wording::of_node(format!("{down} for `{node}`{reason}"), &hint)
+    } else {
+        Wording::of_cluster(down + &reason, &hint)
+    }
+}
+
+pub(crate) fn backend_address_down(
+    node: &str,
+    backend: &BackendName,
+    address: &SocketAddr,
+    failure: &CheckFailure,
+) -> Wording {
+    let (reason, hint) = describe_failure(Some(failure), false);
+    let message = format!("{address} of `{backend}` is down for `{node}`{reason}");
+    Wording::of_node(message, &hint)
+}
+
+pub(crate) fn lookup_fails(node: &str, backend: &BackendName, name: &str, reason: &str) -> Wording {
+    Wording::of_node(
+        format!("`{node}` can't resolve the name of `{backend}` ({name}): {reason}"),
+        "look at the name and the name server; the last addresses stay in use, but only until the daemon restarts",
+    )
+}
+
+pub(crate) fn backend_refuses(node: &str, backend: &BackendName) -> Wording {
+    Wording::of_node(
+        format!("connections of `{node}` to `{backend}` fail, although it passes its health check"),
+        describe_unusable(Unusable::Refuses).1,
+    )
+}
+
+/// The end of the message for a backend that is down, and what to do.
+fn describe_failure(
+    failure: Option<&CheckFailure>,
+    is_reached_elsewhere: bool,
+) -> (String, String) {
+    const LOOK: &str = "look at the backend and its log";
+    let Some(failure) = failure else {
+        return (String::new(), LOOK.into());
+    };
+    let connect_hint = |hint| {
+        if is_reached_elsewhere {
+            "other nodes reach it: look at this node's routes, at the firewalls on the way, and at whether the backend is overloaded"
+        } else {
+            hint
+        }
+    };
+    let command_hint =
+        format!("look at the backend, and try the command of its check; {RESTRICTIONS}");
+    let plain = &*failure.to_string();
+    let (reason, hint) = match failure {
+        CheckFailure::Resolve => (
+            "its name has no address",
+            "look at the name and the name server",
+        ),
+        CheckFailure::Command(_) => (plain, &*command_hint),
+        CheckFailure::Refused => (
+            "it refuses connections",
+            connect_hint("start the program that should listen there"),
+        ),
+        CheckFailure::Timeout => (
+            "it does not answer",
+            connect_hint("look at the host, its load, and firewalls"),
+        ),
+        CheckFailure::Unreachable => (
+            "there is no way to it",
+            connect_hint("look at the host, the routes, and firewalls"),
+        ),
+        CheckFailure::Status(_) | CheckFailure::Answer(_) => (
+            plain,
+            "look at the backend's log; if the answer is right, correct the `check`, or set its `tests_role` for replicas",
+        ),
+        CheckFailure::Tls(_) => (
+            plain,
+            "look at the backend's TLS settings, and at `port` and `server_name` of the `check`",
+        ),
+        CheckFailure::Resources
+        | CheckFailure::Closed
+        | CheckFailure::Agent(_)
+        | CheckFailure::Other => (plain, LOOK),
+    };
+    (format!(": {reason}"), hint.to_owned())
+}
+
+/// Why a backend gets no new connections, and what to do.
+pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
+    const END_OVERRIDE: &str = "`chinthe ready SERVICE/BACKEND` ends a drain or maint";
+    const END_DRAIN: &str = "the backend asks for this drain; end it there";
+    match why {
+        Unusable::Drained => ("is drained", END_OVERRIDE),
+        Unusable::Maintenance => ("is in maintenance", END_OVERRIDE),
+        Unusable::Down => (
+            "is down",
+            "repair a backend that is down; its own problem has the reason",
+        ),
+        Unusable::Unchecked => (
+            "has not been checked yet",
+            "wait for the first health check",
+        ),
+        Unusable::ZeroWeight => (
+            "has the weight 0",
+            "raise the weight in the configuration, or with `chinthe weight`",
+        ),
+        Unusable::DrainedByAgent => ("is drained by its agent", END_DRAIN),
+        Unusable::DrainedByCheck => ("is drained by its health check", END_DRAIN),
+        Unusable::FailedCheck => (
+            "has failed its last health check",
+            "look at the backend, and at the firewalls on the way to it",
+        ),
+        Unusable::Full => (
+            "has as many connections as its `max_connections` allows",
+            "raise the backend's `max_connections`, or add a backend",
+        ),
+        Unusable::Refuses => (
+            "does not accept connections",
+            "start the program at the port that the clients get; a `check` of that port lets the others replace it",
+        ),
+        Unusable::NotTried => (
+            "was not tried",
+            "a client of a primary, or a sticky one, gets another backend when its own is down or drained",
+        ),
+    }
+}

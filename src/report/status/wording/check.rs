@@ -1,0 +1,48 @@
+//! The messages and hints for problems of `[[check]]`.
+
+use super::message::{RESTRICTIONS, Wording};
+use super::vip::describe_interface;
+use crate::status::phrases::list;
+use crate::status::problem_details::{Checked, InterfaceFault};
+use chinthe_core::{CheckFailure, CommandFailure};
+
+pub(crate) fn check_fails(
+    node: &str,
+    check: &str,
+    checked: &Checked,
+    failure: &Option<CommandFailure>,
+) -> Wording {
+    let hint = match checked {
+                    Checked::Command => {
+                        format!("try its command on that node; {RESTRICTIONS}")
+                    }
+                    Checked::Server => {
+                        "look at the server that it checks, and try it from that node; without `address` that is 127.0.0.1, so a program must not listen only at the VIP".to_owned()
+                    }
+                    Checked::ProgramAtVip => {
+                        "the program listens only at the VIP, and the check connects to the loopback address; let it listen on all addresses".to_owned()
+                    }
+                    Checked::Process(process) => format!("start `{process}` on that node"),
+                    Checked::Interface(interface) => {
+                        describe_interface(interface, InterfaceFault::Down).1
+                    }
+                    Checked::File => {
+                        "it succeeds while its file has the number 0; look at what writes the file"
+                            .to_owned()
+                    }
+                };
+    Wording::of_node(
+        format!(
+            "check `{check}` fails on `{node}`{}",
+            list(": ", failure, "")
+        ),
+        &hint,
+    )
+}
+
+pub(crate) fn replica_silent(node: &str, check: &str, failure: &CheckFailure) -> Wording {
+    Wording::of_node(
+        format!("check `{check}` gets no reply on `{node}`: {failure}"),
+        "if a replica should run there, start it; otherwise it can't become the primary",
+    )
+}

@@ -1,0 +1,175 @@
+//! The messages and hints for problems of the cluster and its members.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::message::Wording;
+use crate::status::phrases::{Excerpt, duration_text};
+use crate::status::problem_details::{Majority, Mismatch, Peer};
+use crate::status::subject::Subject;
+
+pub(crate) fn no_majority(_node: &str, _cluster: &str, majority: &Majority) -> Wording {
+    let Majority {
+        present,
+        expected_nodes,
+        needed,
+    } = majority;
+    let numbers = format!("{present} of {expected_nodes} nodes are present, {needed} are needed");
+    Wording::of_cluster(
+        format!("no majority: {numbers} to hold a VIP"),
+        "start the missing nodes",
+    )
+}
+
+pub(crate) fn voters_differ(node: &str, member: &str) -> Wording {
+    Wording::of_node(
+        format!(
+            "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes"
+        ),
+        "give the node with the wrong list the file that most nodes have, and restart it",
+    )
+}
+
+pub(crate) fn node_unlisted(node: &str, member: &str) -> Wording {
+    Wording::of_node(
+        format!("`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count"),
+        "add it there on all nodes and run `chinthe reload --cluster`, or stop it",
+    )
+}
+
+pub(crate) fn voter_starting(_node: &str, member: &str) -> Wording {
+    Wording::of_cluster(
+        format!("`{member}` doesn't vote yet"),
+        "it votes a little more than `hang_timeout` after its start, or after the reload that turns the quorum on; stop no other node until then",
+    )
+}
+
+pub(crate) fn name_taken(node: &str, peer: &Peer) -> Wording {
+    let hint = "give each machine its own host name, or name the nodes in `[cluster.nodes]`";
+    Wording::of_node(
+        format!("{peer} has the same name as `{node}`: they refuse each other's messages"),
+        hint,
+    )
+}
+
+pub(crate) fn peer_refused(node: &str, peer: &Peer, mismatch: &Mismatch) -> Wording {
+    let (reason, hint) = match mismatch {
+        Mismatch::Cluster => (
+            "its `cluster.name` differs",
+            "use the same name in the files of both nodes, or remove the other cluster's node from `seeds`",
+        ),
+        Mismatch::Version => (
+            "its version of chinthe is incompatible",
+            "this node takes no VIP while the other version runs; install the same version on all nodes, and restart them as the changelog describes",
+        ),
+        Mismatch::Secret => (
+            "it has another secret",
+            "copy the cluster's secret file to the node that has another one, and restart that node",
+        ),
+    };
+    Wording::of_node(
+        format!("`{node}` refuses the messages of {peer}: {reason}"),
+        hint,
+    )
+}
+
+pub(crate) fn member_lost(_node: &str, member: &str, is_named: &bool) -> Wording {
+    let removal = if *is_named {
+        "remove it from `[cluster.nodes]` and `seeds`".to_owned()
+    } else {
+        format!("run `chinthe forget {member}`")
+    };
+    let hint = format!(
+        "look at the network between the nodes, and whether its host and its daemon run; if it is gone for good, {removal}"
+    );
+    Wording::of_cluster(format!("`{member}` is unreachable"), &hint)
+}
+
+pub(crate) fn member_missing(_node: &str, peer: &Peer) -> Wording {
+    let hint = "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the \
+                way; if the node is gone for good, remove it from `[cluster.nodes]` and `seeds`";
+    Wording::of_cluster(format!("{peer} is missing: nothing arrives from it"), hint)
+}
+
+pub(crate) fn one_way_traffic(node: &str, member: &str, sender: &Option<String>) -> Wording {
+    if let Some(sender) = sender {
+        Wording::of_cluster(
+            format!("`{member}` receives only the multicast messages of `{sender}`"),
+            "allow 7780/udp between the nodes in both directions",
+        )
+    } else {
+        let message = format!(
+            "`{member}` receives nothing from `{node}`, although `{node}` receives its messages"
+        );
+        Wording::of_node(
+            message,
+            "allow 7780/udp between the nodes in both directions",
+        )
+    }
+}
+
+pub(crate) fn configuration_differs(node: &str, member: &str, address: &IpAddr) -> Wording {
+    let diff = diff_command(&address.to_string());
+    let hint = &format!(
+        "on `{node}`, `{diff}` shows the differences; run `{APPLY_COMMAND}` on the node that has the right file"
+    );
+    Wording::of_node(
+        format!("the configuration of `{member}` differs from that of `{node}`"),
+        hint,
+    )
+}
+
+pub(crate) fn clocks_differ(node: &str, member: &str, difference: &Duration) -> Wording {
+    let first = node.min(member);
+    let second = node.max(member);
+    let difference = duration_text(difference.as_secs_f64().round() as u64);
+    let hint =
+        "set up time synchronisation on both, for example chrony; `timedatectl` shows its state";
+    Wording::of_node(
+        format!("the clocks of `{first}` and `{second}` differ by {difference}"),
+        hint,
+    )
+}
+
+pub(crate) fn address_differs(
+    _node: &str,
+    member: &str,
+    address: &IpAddr,
+    configured: &IpAddr,
+) -> Wording {
+    let message =
+        format!("`{member}` has the address {address}, but `[cluster.nodes]` says {configured}");
+    Wording::of_cluster(
+        message,
+        "correct the configuration on all nodes, or give the node its address back",
+    )
+}
+
+pub(crate) fn node_unknown(_node: &str, name: &str, option: &str) -> Wording {
+    Wording::of_cluster(
+        format!("no node is called `{name}`, so its entry in {option} has no effect"),
+        "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
+    )
+}
+
+pub(crate) fn node_stopped(_node: &str, member: &str) -> Wording {
+    Wording::of_cluster(
+        format!("`{member}` has stopped"),
+        "start chinthe there; if it is gone for good, remove it from `[cluster.nodes]` and `seeds`",
+    )
+}
+
+pub(crate) fn drained(_node: &str, targets: &Excerpt<Subject>) -> Wording {
+    Wording::of_cluster(
+        targets.text("in drain or maint: ", ", ", |target| format!("`{target}`")),
+        "`chinthe ready` ends that",
+    )
+}
+
+/// The command that gives this host's configuration file to all nodes.
+pub const APPLY_COMMAND: &str = "chinthe apply /etc/chinthe/chinthe.toml";
+
+/// The command that compares this host's configuration file with that of `host`.
+pub fn diff_command(host: &str) -> String {
+    format!("ssh {host} sudo cat /etc/chinthe/chinthe.toml | diff /etc/chinthe/chinthe.toml -")
+}

@@ -1,0 +1,111 @@
+//! The messages and hints for problems of services.
+
+use super::backend::describe_unusable;
+use super::message::Wording;
+use crate::status::phrases::{Excerpt, list, names};
+use crate::status::problem_details::Unusable;
+use chinthe_config::Failure;
+
+pub(crate) fn service_without_backend(
+    _node: &str,
+    service: &str,
+    backends: &Excerpt<(String, Unusable)>,
+) -> Wording {
+    let mut reasons = backends.text("", ", ", |(backend, why)| {
+        format!("`{backend}` {}", describe_unusable(*why).0)
+    });
+    let mut hints = Vec::new();
+    for (_, why) in &backends.first {
+        let hint = describe_unusable(*why).1;
+        if !hints.contains(&hint) {
+            hints.push(hint);
+        }
+    }
+    if hints.is_empty() {
+        "it has none".clone_into(&mut reasons);
+        hints.push("add a `[[service.backend]]`");
+    }
+    // Two hints are enough: the operator has to make only one backend usable.
+    hints.truncate(2);
+    let has = |wanted| backends.first.iter().any(|(_, why)| *why == wanted);
+    let for_whom = if has(Unusable::Full) && has(Unusable::NotTried) {
+        " for some clients"
+    } else {
+        ""
+    };
+    Wording::of_cluster(
+        format!("no backend of `{service}` is usable{for_whom}: {reasons}"),
+        &hints.join("; "),
+    )
+}
+
+pub(crate) fn service_silent(node: &str, service: &str) -> Wording {
+    Wording::of_node(
+        format!("no backend of `{service}` replies to the clients of `{node}`"),
+        "look at the backends, and at whether they expect the header of `send_proxy`; for a protocol without replies, set `replies = false`",
+    )
+}
+
+pub(crate) fn listener_missing(node: &str, service: &str, failure: &Failure) -> Wording {
+    let Failure { message, hint } = failure;
+    Wording::of_node(
+        format!("`{node}` can't serve `{service}`: {message}"),
+        hint.as_deref().unwrap_or_default(),
+    )
+}
+
+pub(crate) fn forwarding_blocked(node: &str, service: &str, chain: &str) -> Wording {
+    Wording::of_node(
+        format!(
+            "the firewall of `{node}` drops the forwarded clients of `{service}`: no rule of `{chain}` admits them"
+        ),
+        "`sudo chinthe doctor` on that node prints the commands that add a rule",
+    )
+}
+
+pub(crate) fn forwarding_uncertain(node: &str, service: &str, chain: &str) -> Wording {
+    Wording::of_node(
+        format!(
+            "the firewall of `{node}` may drop the forwarded clients of `{service}`: that depends on the rules of `{chain}`"
+        ),
+        "unless you have limited the sources on purpose, run `sudo chinthe doctor` on that node",
+    )
+}
+
+pub(crate) fn connection_limit(
+    node: &str,
+    service: &str,
+    main_source: &Option<String>,
+    is_own_limit: &bool,
+) -> Wording {
+    let source = list(", most of them from ", main_source, "");
+    let message = format!(
+        "`{service}` is full: it has as many connections on `{node}` as it may have{source}"
+    );
+    let limit = if *is_own_limit {
+        "the service's `max_connections`"
+    } else {
+        "`proxy.max_connections` and `LimitNOFILE` in the unit"
+    };
+    let hint = format!(
+        "further clients wait; raise {limit}, or limit single clients with `max_connections_per_source`"
+    );
+    Wording::of_node(message, &hint)
+}
+
+pub(crate) fn port_full(node: &str, service: &str) -> Wording {
+    Wording::of_node(
+        format!("`{service}` is full on `{node}`: new clients get no reply there"),
+        "the program is at its limit of connections, or hangs; `ss -ltn` on that node shows the waiting clients as Recv-Q",
+    )
+}
+
+pub(crate) fn limit_near(node: &str, service: &Option<String>) -> Wording {
+    Wording::of_node(
+        format!(
+            "`{node}` has over 80 % of the connections that it may have{}",
+            names(" for ", service)
+        ),
+        "at the limit new clients wait; raise `max_connections`",
+    )
+}
