@@ -116,7 +116,7 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-node-restarts
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
       - alert: ChinthePeerRefused
-        expr: max by (cluster, node, subject) (chinthe_node_problems{kind=~"peer_refused|name_taken"})
+        expr: max by (cluster, node, subject) (chinthe_node_problems{kind="peer_refused"})
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -178,7 +178,7 @@ groups:
         expr: |
           max by (cluster, node, kind, subject) (chinthe_node_problems{
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority|no_spare",
-            kind!~"name_taken|peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
+            kind!~"peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
             kind!~"connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
           })
         for: 2m

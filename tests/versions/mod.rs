@@ -21,6 +21,24 @@ use chinthe_wire::seal::{Channel, Envelope, Keyring, Opened, Route};
 use chinthe_wire::{backend_id, check_id, member_id, secret_id, service_id, vip_id};
 
 const DIRECTORY: &str = "tests/versions";
+const CHANGELOG: &str = include_str!("../../CHANGELOG.md");
+
+/// The present form of a stored line, by the changelog's table of changed names. A row such as
+/// ``| event | `old` | `new` |`` applies to the lines that begin with its first word.
+fn with_present_names(line: &str) -> String {
+    let mut words: Vec<&str> = line.split(' ').collect();
+    let start = format!("| {} ", words[0]);
+    for row in CHANGELOG.lines().filter(|row| row.starts_with(&start)) {
+        let names: Vec<&str> = row.split('`').skip(1).step_by(2).collect();
+        let [old, new, ..] = names[..] else { continue };
+        for word in &mut words {
+            if *word == old {
+                *word = new;
+            }
+        }
+    }
+    words.join(" ")
+}
 
 /// The path and the text of this file in the directory of each version that has it.
 fn stored(name: &str) -> Vec<(String, String)> {
@@ -47,6 +65,7 @@ fn assert_lines_are_kept(name: &str, present: &[String]) {
     let fresh = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     fs::write(&fresh, present.join("\n") + "\n").expect("the build's directory is writable");
     let is_kept = |old: &str| {
+        let old = with_present_names(old);
         let mut same = present
             .iter()
             .filter(|new| new.split(' ').take(2).eq(old.split(' ').take(2)));
@@ -77,11 +96,7 @@ fn the_present_version_has_stored_examples_and_a_section_in_the_changelog() {
         Path::new(DIRECTORY).join(version).is_dir(),
         "follow {DIRECTORY}/README.md for {version}"
     );
-    assert!(include_str!("../../CHANGELOG.md").contains(concat!(
-        "\n## [",
-        env!("CARGO_PKG_VERSION"),
-        "]"
-    )));
+    assert!(CHANGELOG.contains(concat!("\n## [", env!("CARGO_PKG_VERSION"), "]")));
 }
 
 /// Nodes compare their digests during an upgrade. A changed default changes the digest, too.

@@ -18,6 +18,7 @@ use chinthe_core::{
 use chinthe_proxy::Counters;
 use chinthe_report::status::{
     BackendName, Checked, InterfaceFault, Problem, ProblemKind, Subject, SubjectKind, Unusable,
+    WrongEntry,
 };
 use chinthe_wire::member_id;
 
@@ -96,7 +97,7 @@ impl Search<'_> {
         );
         for peer in snapshot.missing_nodes() {
             // A node whose messages are refused is reported only with that reason.
-            let is_refused = found.iter().any(|problem| matches!(problem, Problem::PeerRefused { peer: other, .. } | Problem::NameTaken { peer: other } if *other == peer));
+            let is_refused = found.iter().any(|problem| matches!(problem, Problem::PeerRefused { peer: other, .. } if *other == peer));
             if !is_refused {
                 found.push(Problem::MemberMissing { peer });
             }
@@ -136,8 +137,9 @@ impl Search<'_> {
             .quorum()
             .is_some_and(|quorum| !quorum.voters().contains(member_id(name)))
         {
-            found.push(Problem::NodeUnlisted {
+            found.push(Problem::VotersDiffer {
                 member: name.clone(),
+                is_listed: false,
             });
         }
     }
@@ -196,10 +198,12 @@ impl Search<'_> {
                     let ahead = milliseconds_ahead(other, wall_clock(), *now);
                     let found = &mut self.found;
                     if let Some(&configured) = configured {
-                        found.push(Problem::AddressDiffers {
-                            member: member(),
-                            address,
-                            configured,
+                        found.push(Problem::NodeEntryWrong {
+                            name: member(),
+                            entry: WrongEntry::Address {
+                                address,
+                                configured,
+                            },
                         });
                     }
                     if has_other_config {
@@ -308,7 +312,10 @@ impl Search<'_> {
         self.found.extend(
             unknown
                 .into_iter()
-                .map(|(name, option)| Problem::NodeUnknown { name, option }),
+                .map(|(name, option)| Problem::NodeEntryWrong {
+                    name,
+                    entry: WrongEntry::Name { option },
+                }),
         );
     }
 
@@ -848,12 +855,18 @@ fn is_near_limit(active: u64, limit: u64) -> bool {
 fn of_voter(quorum: &Quorum, other: &Member) -> Option<Problem> {
     let member = other.name().to_owned();
     if !quorum.voters().contains(member_id(&member)) {
-        Some(Problem::NodeUnlisted { member })
+        Some(Problem::VotersDiffer {
+            member,
+            is_listed: false,
+        })
     } else if other.voters().ids().is_empty() {
         // The member has `quorum = "none"`, which shows as another configuration.
         None
     } else if !quorum.voters().is_compatible(other.voters()) {
-        Some(Problem::VotersDiffer { member })
+        Some(Problem::VotersDiffer {
+            member,
+            is_listed: true,
+        })
     } else {
         (!other.advertisement().can_vote).then_some(Problem::VoterStarting { member })
     }

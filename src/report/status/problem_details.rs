@@ -94,7 +94,7 @@ pub enum Unusable {
     NotTried,
 }
 
-/// What differs on a node whose messages are refused.
+/// Why the messages of a node are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Mismatch {
     /// The node has another `cluster.name`.
@@ -103,6 +103,21 @@ pub enum Mismatch {
     Version,
     /// The node has another secret.
     Secret,
+    /// The node has the same name as this one.
+    SameName,
+}
+
+/// What is wrong with an entry for a node in the configuration.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[allow(
+    missing_docs,
+    reason = "the description of a variant covers its obvious fields"
+)]
+pub enum WrongEntry {
+    /// The node has `address`, and `[cluster.nodes]` has `configured`.
+    Address { address: IpAddr, configured: IpAddr },
+    /// `option` has a value for a name that no node has, and a node has no value of its own.
+    Name { option: String },
 }
 
 /// Where the packets of a path check go.

@@ -82,7 +82,9 @@ impl Problem {
 mod tests {
     use super::*;
     use crate::status::tests::{pair, report};
-    use crate::status::{BackendName, Checked, Excerpt, Status, Unusable, duration_text};
+    use crate::status::{
+        BackendName, Checked, Excerpt, Status, Unusable, WrongEntry, duration_text,
+    };
     use chinthe_core::CheckFailure;
     use std::net::IpAddr;
 
@@ -158,10 +160,12 @@ mod tests {
         report(
             &mut status,
             [
-                Problem::AddressDiffers {
-                    member: "ha2".into(),
-                    address,
-                    configured,
+                Problem::NodeEntryWrong {
+                    name: "ha2".into(),
+                    entry: WrongEntry::Address {
+                        address,
+                        configured,
+                    },
                 },
                 Problem::SubnetUnknown {
                     vip: "vi_1".into(),

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::phrases::Excerpt;
 use super::problem_details::{
     BackendName, Checked, InterfaceFault, Majority, Mismatch, MissingSpare, PathFault, Peer,
-    Unusable,
+    Unusable, WrongEntry,
 };
 use super::subject::{Subject, SubjectKind};
 use super::wording::{self, message::Wording};
@@ -164,20 +164,14 @@ problems! {
     NoMajority(cluster: String, majority: Majority) "no_majority" Degraded Cluster after 0 s:
         "Too few nodes are present to hold a VIP."
         => cluster::no_majority;
-    VotersDiffer(member: String) "voters_differ" Degraded Cluster after 0 s:
-        "The lists of voters of two nodes differ by more than one node, so these nodes give each other no votes."
+    VotersDiffer(member: String, is_listed: bool) "voters_differ" Degraded Cluster after 0 s:
+        "The vote of a running node doesn't count: it is not in `[cluster.nodes]`, or its list there differs by more than one node."
         => cluster::voters_differ;
-    NodeUnlisted(member: String) "node_unlisted" Degraded Cluster after 0 s:
-        "A majority is needed, and a running node is not in `[cluster.nodes]`. Its vote doesn't count."
-        => cluster::node_unlisted;
     VoterStarting(member: String) "voter_starting" Degraded Cluster after 0 s:
         "Another node doesn't vote yet, because it has just started or turned the quorum on."
         => cluster::voter_starting;
-    NameTaken(peer: Peer) "name_taken" Degraded Node after 0 s:
-        "Two nodes have the same name."
-        => cluster::name_taken;
     PeerRefused(peer: Peer, mismatch: Mismatch) "peer_refused" Degraded Node after 0 s:
-        "A node has another secret, another cluster name or an incompatible version."
+        "A node has another secret, another cluster name, an incompatible version, or the same name as the node that refuses it."
         => cluster::peer_refused;
     MemberLost(member: String, is_named: bool) "member_lost" Degraded Node after 1 s:
         "A member is silent."
@@ -278,12 +272,9 @@ problems! {
     ReplicaSilent(check: String, failure: CheckFailure) "replica_silent" Note Node after 0 s:
         "A check with `passes_on = \"one\"` passes on another node, and gets no reply on this one."
         => check::replica_silent;
-    AddressDiffers(member: String, address: IpAddr, configured: IpAddr) "address_differs" Note Cluster after 3 s:
-        "A node has another address than `[cluster.nodes]` says."
-        => cluster::address_differs;
-    NodeUnknown(name: String, option: String) "node_unknown" Note Cluster after 5 s:
-        "An option has a value for a name that no node has, and a node has no value of its own."
-        => cluster::node_unknown;
+    NodeEntryWrong(name: String, entry: WrongEntry) "node_entry_wrong" Note Cluster after 5 s:
+        "The configuration has a wrong address for a node, or a value for a name that no node has."
+        => cluster::node_entry_wrong;
     BackendUnavailable(backend: BackendName, failure: CheckFailure) "backend_unavailable" Note Node after 0 s:
         "A backend has another role than a check with `tests_role` asks for, and another one serves."
         => backend::backend_unavailable;
@@ -348,19 +339,16 @@ impl Problem {
             | Self::DrainingBlocked {}
             | Self::OutOfResources {}
             | Self::ReloadRefused { .. }
-            | Self::SecretChanges { .. }
-            | Self::NameTaken { .. } => SubjectKind::Node.named(node),
+            | Self::SecretChanges { .. } => SubjectKind::Node.named(node),
             Self::NoMajority { cluster, .. } => SubjectKind::Cluster.named(cluster),
             Self::ProcessUnconfined { process, .. } => SubjectKind::Process.named(process),
-            Self::VotersDiffer { member }
-            | Self::NodeUnlisted { member }
+            Self::VotersDiffer { member, .. }
             | Self::VoterStarting { member }
             | Self::MemberLost { member, .. }
             | Self::OneWayTraffic { member, .. }
             | Self::ConfigurationDiffers { member, .. }
             | Self::ClocksDiffer { member, .. }
-            | Self::NodeStopped { member }
-            | Self::AddressDiffers { member, .. } => SubjectKind::Member.named(member),
+            | Self::NodeStopped { member } => SubjectKind::Member.named(member),
             Self::VipWithoutHolder { vip, .. }
             | Self::VipConflict { vip, .. }
             | Self::VipUsedElsewhere { vip, .. }
@@ -399,7 +387,7 @@ impl Problem {
             Self::PeerRefused { peer, .. } | Self::MemberMissing { peer } => {
                 SubjectKind::Member.named(&peer.name)
             }
-            Self::NodeUnknown { name, .. } => SubjectKind::Member.named(name),
+            Self::NodeEntryWrong { name, .. } => SubjectKind::Member.named(name),
             Self::NoSpare { vips, .. } | Self::NoSparePlanned { vips, .. } => {
                 SubjectKind::Vip.named(vips.first.first().map_or("", String::as_str))
             }
@@ -421,7 +409,7 @@ impl Problem {
     /// The problem of a peer whose messages are refused, if an operator can remove the reason.
     pub fn of_refused(peer: Peer, reject: Reject) -> Option<Self> {
         let mismatch = match reject {
-            Reject::Own => return Some(Self::NameTaken { peer }),
+            Reject::Own => Mismatch::SameName,
             Reject::Cluster => Mismatch::Cluster,
             Reject::Version => Mismatch::Version,
             // A message names its secret by a single byte. If two secrets have the same byte, the

@@ -223,13 +223,13 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     // Nothing checks a start.
     ha3.terminate()?;
     ha3.start()?;
-    await_problem(lab, "ha1", "voters_differ", &["`ha3`"])?;
-    await_problem(lab, "ha3", "voters_differ", &["`ha1`"])?;
+    await_problem(lab, "ha1", "voters_differ", &["`ha3`", "differ by"])?;
+    await_problem(lab, "ha3", "voters_differ", &["`ha1`", "differ by"])?;
 
     fs::write(ha4.config(), with(&three, "ha2 = 100", "ha4 = 200"))?;
     ha4.start()?;
-    await_problem(lab, "ha1", "node_unlisted", &["`ha4`"])?;
-    await_problem(lab, "ha4", "node_unlisted", &["`ha4`"])?;
+    await_problem(lab, "ha1", "voters_differ", &["`ha4` is not in"])?;
+    await_problem(lab, "ha4", "voters_differ", &["`ha4` is not in"])?;
     let output = ha1.command().args(["explain", "vi_1"]).succeed()?;
     assert!(
         output.contains("it is not in `[cluster.nodes]`"),

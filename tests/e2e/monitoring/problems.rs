@@ -195,8 +195,18 @@ fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
                 .arg(node.config());
         })?;
     }
-    await_problem(&lab, "ha1", "name_taken", &["`web`", "192.168.56.22"])?;
-    await_problem(&lab, "ha2", "name_taken", &["`web`", "192.168.56.21"])
+    await_problem(
+        &lab,
+        "ha1",
+        "peer_refused",
+        &["same name as `web`", "192.168.56.22"],
+    )?;
+    await_problem(
+        &lab,
+        "ha2",
+        "peer_refused",
+        &["same name as `web`", "192.168.56.21"],
+    )
 }
 
 fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandbox) -> Outcome {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::message::Wording;
 use crate::status::phrases::{Excerpt, duration_text};
-use crate::status::problem_details::{Majority, Mismatch, Peer};
+use crate::status::problem_details::{Majority, Mismatch, Peer, WrongEntry};
 use crate::status::subject::Subject;
 
 pub(crate) fn no_majority(_node: &str, _cluster: &str, majority: &Majority) -> Wording {
@@ -21,20 +21,20 @@ pub(crate) fn no_majority(_node: &str, _cluster: &str, majority: &Majority) -> W
     )
 }
 
-pub(crate) fn voters_differ(node: &str, member: &str) -> Wording {
-    Wording::of_node(
-        format!(
-            "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes"
-        ),
-        "give the node with the wrong list the file that most nodes have, and restart it",
-    )
-}
-
-pub(crate) fn node_unlisted(node: &str, member: &str) -> Wording {
-    Wording::of_node(
-        format!("`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count"),
-        "add it there on all nodes and run `chinthe reload --cluster`, or stop it",
-    )
+pub(crate) fn voters_differ(node: &str, member: &str, is_listed: &bool) -> Wording {
+    if *is_listed {
+        Wording::of_node(
+            format!(
+                "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes"
+            ),
+            "give the node with the wrong list the file that most nodes have, and restart it",
+        )
+    } else {
+        Wording::of_node(
+            format!("`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count"),
+            "add it there on all nodes and run `chinthe reload --cluster`, or stop it",
+        )
+    }
 }
 
 pub(crate) fn voter_starting(_node: &str, member: &str) -> Wording {
@@ -44,16 +44,15 @@ pub(crate) fn voter_starting(_node: &str, member: &str) -> Wording {
     )
 }
 
-pub(crate) fn name_taken(node: &str, peer: &Peer) -> Wording {
-    let hint = "give each machine its own host name, or name the nodes in `[cluster.nodes]`";
-    Wording::of_node(
-        format!("{peer} has the same name as `{node}`: they refuse each other's messages"),
-        hint,
-    )
-}
-
 pub(crate) fn peer_refused(node: &str, peer: &Peer, mismatch: &Mismatch) -> Wording {
     let (reason, hint) = match mismatch {
+        Mismatch::SameName => {
+            let message =
+                format!("{peer} has the same name as `{node}`: they refuse each other's messages");
+            let hint =
+                "give each machine its own host name, or name the nodes in `[cluster.nodes]`";
+            return Wording::of_node(message, hint);
+        }
         Mismatch::Cluster => (
             "its `cluster.name` differs",
             "use the same name in the files of both nodes, or remove the other cluster's node from `seeds`",
@@ -131,25 +130,25 @@ pub(crate) fn clocks_differ(node: &str, member: &str, difference: &Duration) -> 
     )
 }
 
-pub(crate) fn address_differs(
-    _node: &str,
-    member: &str,
-    address: &IpAddr,
-    configured: &IpAddr,
-) -> Wording {
-    let message =
-        format!("`{member}` has the address {address}, but `[cluster.nodes]` says {configured}");
-    Wording::of_cluster(
-        message,
-        "correct the configuration on all nodes, or give the node its address back",
-    )
-}
-
-pub(crate) fn node_unknown(_node: &str, name: &str, option: &str) -> Wording {
-    Wording::of_cluster(
-        format!("no node is called `{name}`, so its entry in {option} has no effect"),
-        "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
-    )
+pub(crate) fn node_entry_wrong(_node: &str, name: &str, entry: &WrongEntry) -> Wording {
+    match entry {
+        WrongEntry::Address {
+            address,
+            configured,
+        } => {
+            let message = format!(
+                "`{name}` has the address {address}, but `[cluster.nodes]` says {configured}"
+            );
+            Wording::of_cluster(
+                message,
+                "correct the configuration on all nodes, or give the node its address back",
+            )
+        }
+        WrongEntry::Name { option } => Wording::of_cluster(
+            format!("no node is called `{name}`, so its entry in {option} has no effect"),
+            "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
+        ),
+    }
 }
 
 pub(crate) fn node_stopped(_node: &str, member: &str) -> Wording {
