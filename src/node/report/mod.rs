@@ -1,5 +1,6 @@
 //! What the node reports: status, problems, explanations, takeovers.
 
+mod closed_ports;
 pub(crate) mod event_history;
 mod explanation;
 pub(crate) mod failovers;

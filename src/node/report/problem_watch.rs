@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use super::closed_ports;
 use chinthe_core::Time;
 use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText, Subject};
 
@@ -35,8 +36,14 @@ impl ProblemWatch {
 }
 
 /// Adds the problems that other nodes see to those of `node`. A problem that several nodes have
-/// appears once, with their names. Causes come before their consequences.
-pub(crate) fn merge(node: &str, own: &[Problem], others: &[(&str, &Problem)]) -> Vec<ProblemText> {
+/// appears once, with their names. Causes come before their consequences. `has_port` tells whether
+/// the VIP with a name serves clients at a port.
+pub(crate) fn merge(
+    node: &str,
+    own: &[Problem],
+    others: &[(&str, &Problem)],
+    has_port: impl Fn(&str, u16) -> bool,
+) -> Vec<ProblemText> {
     if own.contains(&Problem::NodeStarting {}) {
         return own.iter().map(|problem| problem.describe(node)).collect();
     }
@@ -59,25 +66,29 @@ pub(crate) fn merge(node: &str, own: &[Problem], others: &[(&str, &Problem)]) ->
     }
     let mut groups = groups.into_values().collect::<Vec<_>>();
     groups.sort_by_key(|(place, _)| *place);
-    let describe = |(_, by_node): (usize, BTreeMap<&str, &Problem>)| {
+    let mut problems = Vec::new();
+    for (_, by_node) in groups {
         let nodes = by_node.keys().map(ToString::to_string).collect();
-        Some(by_node.values().next()?.describe_shared(nodes, node))
-    };
-    let mut problems: Vec<ProblemText> = groups.into_iter().filter_map(describe).collect();
+        if let Some(&problem) = by_node.values().next() {
+            problems.push((problem, problem.describe_shared(nodes, node)));
+        }
+    }
     // A peer whose messages are refused also looks lost or missing. Report only the refusal, which
     // is the cause.
     let refused = problems
         .iter()
-        .filter(|problem| problem.kind == ProblemKind::PeerRefused);
-    let refused: Vec<Subject> = refused.map(|problem| problem.subject.clone()).collect();
-    problems.retain(|problem| {
+        .filter(|(_, problem)| problem.kind == ProblemKind::PeerRefused);
+    let refused: Vec<Subject> = refused
+        .map(|(_, problem)| problem.subject.clone())
+        .collect();
+    problems.retain(|(_, problem)| {
         !matches!(
             problem.kind,
             ProblemKind::MemberLost | ProblemKind::MemberMissing
         ) || !refused.contains(&problem.subject)
     });
-    problems.sort_by_key(|problem| (problem.kind.is_consequence(), problem.kind));
-    problems
+    problems.sort_by_key(|(_, problem)| (problem.kind.is_consequence(), problem.kind));
+    closed_ports::group(problems, has_port)
 }
 
 #[cfg(test)]
@@ -172,7 +183,7 @@ mod tests {
             ("ha4", &lost("ha9")),
         ];
         assert_eq!(
-            messages(merge("ha3", &[fails(1)], &others)),
+            messages(merge("ha3", &[fails(1)], &others, |_, _| true)),
             [
                 "`ha9` is unreachable (seen from `ha2`, `ha4`)",
                 "check `disk` fails on `ha1`: exit status 1 (the same on `ha2`, `ha3`)",
@@ -196,7 +207,12 @@ mod tests {
             lost("ha3"),
             down(),
         ];
-        let merged = merge("ha1", &own, &[("ha2", &unserved(Unusable::FailedCheck))]);
+        let merged = merge(
+            "ha1",
+            &own,
+            &[("ha2", &unserved(Unusable::FailedCheck))],
+            |_, _| true,
+        );
         let kinds: Vec<_> = merged.iter().map(|problem| problem.kind.as_str()).collect();
         assert_eq!(
             kinds,
@@ -209,7 +225,7 @@ mod tests {
     fn the_problems_of_other_nodes_are_added_with_their_names() {
         let others = [("ha2", &down()), ("ha2", &fails(1)), ("ha2", &lost("ha3"))];
         assert_eq!(
-            messages(merge("ha1", &[down()], &others)),
+            messages(merge("ha1", &[down()], &others, |_, _| true)),
             [
                 "`ha3` is unreachable (seen from `ha2`)",
                 "check `disk` fails on `ha2`: exit status 1",

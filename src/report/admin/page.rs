@@ -156,17 +156,20 @@ fn title(status: &Status) -> String {
 
 fn problems(status: &Status) -> Markup {
     let (degraded, notes): (Vec<_>, Vec<_>) = status
-        .problems
-        .iter()
-        .partition(|problem| problem.kind.degrades());
-    let items = |problems: &[&ProblemText]| {
+        .problems_by_cause()
+        .partition(|(problem, _)| problem.kind.degrades());
+    let items = |problems: &[(&ProblemText, &[ProblemText])]| {
         html! {
-            @for problem in problems {
-                li { (with_names(&problem.message)) " " span.hint { (with_names(&problem.hint)) } }
+            @for (problem, further) in problems {
+                li {
+                    (with_names(&problem.message)) " "
+                    @for entry in *further { span.hint { "also: " (with_names(&entry.message)) } " " }
+                    span.hint { (with_names(&problem.hint)) }
+                }
             }
         }
     };
-    let list = |class: &str, problems: &[&ProblemText]| {
+    let list = |class: &str, problems: &[(&ProblemText, &[ProblemText])]| {
         let (shown, folded) = problems.split_at(problems.len().min(PROBLEMS));
         html! {
             @if !shown.is_empty() {

@@ -604,6 +604,12 @@ impl Status {
         self.problems.iter().any(|problem| problem.kind.degrades())
     }
 
+    /// One item for each cause: its first entry in `problems`, and its further entries.
+    pub fn problems_by_cause(&self) -> impl Iterator<Item = (&ProblemText, &[ProblemText])> {
+        let groups = self.problems.chunk_by(|_, next| next.same_cause);
+        groups.filter_map(<[_]>::split_first)
+    }
+
     /// The entry of the node that this status is from.
     pub fn own_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.own)

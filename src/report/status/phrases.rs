@@ -48,6 +48,11 @@ pub(super) fn names<'a>(prefix: &str, names: impl IntoIterator<Item = &'a String
 }
 
 impl<T> Excerpt<T> {
+    /// The entries that are not left out.
+    pub fn shown(&self) -> &[T] {
+        &self.first
+    }
+
     /// Joins the entries as [`list`] does. `show` gives the text of each one.
     pub(super) fn text(
         &self,

@@ -25,6 +25,10 @@ pub struct ProblemText {
     /// The node that a failed path check can't reach.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<String>,
+    /// Whether this entry has the same cause as the one before it. The status shows and counts them
+    /// as one problem. The entries stay apart, because scripts and alerts select them by kind.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub same_cause: bool,
 }
 
 impl Problem {
@@ -59,6 +63,7 @@ impl Problem {
             hint: wording.hint,
             nodes,
             unreachable: self.unreachable_node().cloned(),
+            same_cause: false,
         }
     }
 

@@ -105,6 +105,7 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     );
     let status = ha2.command().arg("status").exit_with(&[3])?;
     guide::assert_printed(guide::block(GUIDE, "Close port 80", "text"), &status);
+    assert!(status.contains("There is 1 problem."), "{status}");
     guide::run(ha1, guide::block(GUIDE, "Open the port again", "sh"))?;
     scene.await_home()?;
     scene.assert_one_answerer();
