@@ -285,7 +285,7 @@ impl Runner {
     fn await_replicas(&self, count: usize) -> Result<(), LabError> {
         let is_behind = |node: &Node| {
             node.status().is_ok_and(|status| {
-                let replicas = status["forwarding"]["copies"].as_u64();
+                let replicas = status["forwarding"]["replicas"].as_u64();
                 status["vips"][0]["state"] != "active"
                     && replicas.is_some_and(|all| all < count as u64)
             })

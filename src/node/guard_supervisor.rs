@@ -368,7 +368,7 @@ impl GuardSupervisor {
                 self.rejected.insert(part, reason);
             }
             Report::Rejected(part, Some(reason)) => {
-                Event::GuardTrouble {
+                Event::GuardError {
                     error: &format!("the kernel refuses {reason}"),
                 }
                 .emit();
@@ -378,7 +378,7 @@ impl GuardSupervisor {
                 metrics.counters.peer_send_failures.with([]).inc_by(count);
             }
             Report::Unconfined(error) => self.unconfined = Some(error),
-            Report::Trouble { text } => Event::GuardTrouble { error: &text }.emit(),
+            Report::Trouble { text } => Event::GuardError { error: &text }.emit(),
             Report::LocalConnections(counts) => self.local_connections = counts,
             Report::Vip(..)
             | Report::Connections(_)
@@ -402,7 +402,7 @@ impl GuardSupervisor {
                 let Err(error) = self.start_guard(&inherited, core) else {
                     return true;
                 };
-                Event::GuardTrouble {
+                Event::GuardError {
                     error: &format!("no new guard: {error}"),
                 }
                 .emit();

@@ -192,7 +192,7 @@ impl Daemon for AdminDaemon {
     }
 
     fn adopt(&self, request: AdoptRequest, operator: String) -> oneshot::Receiver<AdoptResult> {
-        Event::OperatorAdopt {
+        Event::VipAdoptRequested {
             vip: &request.vip,
             undo: request.undo,
             by: &operator,

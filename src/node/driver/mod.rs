@@ -243,10 +243,10 @@ impl Driver {
         self.report
             .incidents
             .record_stall(late, self.core.timing().hang_timeout, now);
-        if let Some(more) = self.report.throttle.admit(("late", ""), now) {
+        if let Some(suppressed) = self.report.throttle.admit(("late", ""), now) {
             Event::NodeLate {
                 late_ms: milliseconds(late),
-                more,
+                suppressed,
             }
             .emit();
         }
@@ -446,7 +446,7 @@ impl Driver {
     fn forget(&mut self, name: &str, by: &str) -> Result<(), ErrorReport> {
         roster::check_forget(self.core.roster(), &self.node, name)?;
         self.handle(Input::Forget(member_id(name)));
-        Event::OperatorForget { member: name, by }.emit();
+        Event::MemberForgotten { member: name, by }.emit();
         Ok(())
     }
 
@@ -640,15 +640,13 @@ impl Driver {
             {
                 return Err(OverrideRefused::TooMany);
             }
-            let lasting = &request
+            let duration = &request
                 .duration
                 .map_or_else(|| "until changed".into(), duration_text);
-            let of = &target_text(&target);
-            let says = &setting.to_string();
-            Event::OperatorSaid {
-                of,
-                says,
-                lasting,
+            Event::OverrideSet {
+                target: &target_text(&target),
+                value: &setting.to_string(),
+                duration,
                 by,
             }
             .emit();

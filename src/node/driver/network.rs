@@ -282,7 +282,7 @@ impl Network {
                 Event::PeerNameTaken {
                     node: &node.identity.name,
                     address: &address.to_string(),
-                    younger,
+                    started_later: younger,
                 }
                 .emit();
                 if younger {
@@ -340,7 +340,7 @@ impl Network {
                     .inc_by(count);
                 tracing::debug!(reason = why.as_str(), count, "gossip dropped something");
             }
-            gossip::Report::Died { restarts } => Event::GossipDied { restarts }.emit(),
+            gossip::Report::Died { restarts } => Event::GossipFailed { restarts }.emit(),
         }
         Ok(Vec::new())
     }
@@ -445,7 +445,7 @@ impl Network {
             .inspect_err(|error| tracing::warn!("can't use another address: {error}"))
             .ok()?;
         let before = std::mem::replace(&mut node.identity.address, address);
-        Event::NodeMoved {
+        Event::NodeAddressChanged {
             node: &node.identity.name,
             from: &before.to_string(),
             to: &address.to_string(),

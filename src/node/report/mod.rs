@@ -270,13 +270,13 @@ impl Reporter {
         }
         let channel = channel.as_str();
         let reason = reason.as_str();
-        if let Some(more) = self.throttle.admit((channel, reason), clock::now()) {
+        if let Some(suppressed) = self.throttle.admit((channel, reason), clock::now()) {
             let from = from.map(|from| from.ip().to_string());
             Event::PeerRefused {
                 channel,
                 reason,
                 from: from.as_deref(),
-                more,
+                suppressed,
             }
             .emit();
         }
@@ -373,12 +373,12 @@ impl Reporter {
             .vip_conflicts
             .with([vip, source])
             .inc();
-        if let Some(more) = self.throttle.admit(("conflict", source), clock::now()) {
+        if let Some(suppressed) = self.throttle.admit(("conflict", source), clock::now()) {
             Event::VipConflict {
                 vip,
                 source,
                 by: &by,
-                more,
+                suppressed,
             }
             .emit();
         }
@@ -401,11 +401,11 @@ impl Reporter {
                 let Some((service, backend)) = core.backend(backend) else {
                     return;
                 };
-                if let Some(more) = self.throttle.admit(("no_port", ""), clock::now()) {
+                if let Some(suppressed) = self.throttle.admit(("no_port", ""), clock::now()) {
                     Event::BackendNoLocalPort {
                         service: service.name(),
                         backend: backend.name(),
-                        more,
+                        suppressed,
                     }
                     .emit();
                 }
@@ -435,8 +435,12 @@ impl Reporter {
                 let Some(service) = core.service(service).map(Service::name) else {
                     return;
                 };
-                if let Some(more) = self.throttle.admit(("no_backend", ""), clock::now()) {
-                    Event::ServiceNoBackend { service, more }.emit();
+                if let Some(suppressed) = self.throttle.admit(("no_backend", ""), clock::now()) {
+                    Event::ServiceNoBackend {
+                        service,
+                        suppressed,
+                    }
+                    .emit();
                 }
             }
             ProxyReport::Full {
@@ -484,14 +488,14 @@ impl Reporter {
             return;
         }
         self.incidents.record_failed_connect(id, clock::now());
-        if let Some(more) = self.throttle.admit(("connect", reason), clock::now()) {
+        if let Some(suppressed) = self.throttle.admit(("connect", reason), clock::now()) {
             let service = service.name();
             let backend = backend.name();
-            Event::BackendPassedOver {
+            Event::BackendConnectFailed {
                 service,
                 backend,
                 reason,
-                more,
+                suppressed,
             }
             .emit();
         }

@@ -126,7 +126,7 @@ impl Search<'_> {
         if let [used, others @ ..] = &snapshot.secret_ids[..]
             && !others.is_empty()
         {
-            found.push(Problem::SecretChanges {
+            found.push(Problem::SecretRotating {
                 used: *used,
                 others: others.into(),
             });
@@ -498,7 +498,7 @@ impl Search<'_> {
         let Snapshot { core, now, .. } = self.snapshot;
         for (id, _) in core.backed_off(vip.id(), *now) {
             if let Some(member) = core.members().get(id) {
-                self.found.push(Problem::HandBackDelayed {
+                self.found.push(Problem::FailbackDelayed {
                     vip: vip.name().into(),
                     member: member.name().into(),
                 });

@@ -513,7 +513,7 @@ impl Snapshot {
             },
             fence_missing: self.fence_missing.clone(),
             grants,
-            damped: damped.collect(),
+            failback_delay_seconds: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
             own_path_checks: paths::results(core, vip.id),

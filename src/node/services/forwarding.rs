@@ -158,7 +158,7 @@ impl Forwarding {
                 if found.admission == Admission::Dropped
                     && obstructed.get(&key) != Some(&found.admission)
                 {
-                    Event::ForwardingFiltered { chain: &key.1 }.emit();
+                    Event::ForwardingBlocked { chain: &key.1 }.emit();
                 }
                 self.obstructions.insert(key, found.admission);
             }
@@ -437,7 +437,7 @@ impl Forwarding {
                 .missing
                 .as_ref()
                 .map(|missing| missing.reason.clone()),
-            copies: open(self.state.counts.iter()) - open(self.own_counts()),
+            replicas: open(self.state.counts.iter()) - open(self.own_counts()),
             unconfirmed: self.state.unconfirmed,
             delay_microseconds: self.state.delay.as_micros() as u64,
         })
@@ -696,7 +696,7 @@ mod tests {
             );
             assert_eq!(is_named, expected, "{open}");
             assert_eq!(
-                forwarding.status().unwrap().copies,
+                forwarding.status().unwrap().replicas,
                 if is_held { 0 } else { open + 20_000 }
             );
         }

@@ -127,7 +127,7 @@ impl Services {
     /// Supervises workers, listeners, old daemons and the forwarder.
     pub(crate) fn update(&mut self, core: &Core, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         match self.workers.update(&self.proxy.loop_counts(), now) {
-            Some(true) => Event::WorkerTurns {}.emit(),
+            Some(true) => Event::WorkerResumed {}.emit(),
             Some(false) => Event::WorkerStuck {}.emit(),
             None => {}
         }

@@ -52,7 +52,7 @@ pub enum OverrideSetting {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverrideList {
     /// The overrides, at most one for each setting of a target.
-    #[serde(rename = "words")]
+    #[serde(rename = "overrides", alias = "words")]
     pub entries: Vec<OverrideEntry>,
 }
 
@@ -468,7 +468,7 @@ mod tests {
             ],
         };
         let text = serde_json::to_string(&list).expect("it can be written");
-        assert!(text.contains(r#"{"words":[{"target":{"backend":"myweb/web1"},"state":"drain","since":"2026-11-22T10:00:00Z","expires":"2026-11-22T10:00:00Z","by":"ha1"}"#), "{text}");
+        assert!(text.contains(r#"{"overrides":[{"target":{"backend":"myweb/web1"},"state":"drain","since":"2026-11-22T10:00:00Z","expires":"2026-11-22T10:00:00Z","by":"ha1"}"#), "{text}");
         assert!(text.contains(r#""weight":null,"since""#), "{text}");
         assert_eq!(
             serde_json::from_str::<OverrideList>(&text).expect("it can be read"),

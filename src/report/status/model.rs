@@ -123,7 +123,8 @@ pub struct Forwarding {
     pub missing: Option<String>,
     /// The replicas on this node: open connections of other nodes that it would continue after a
     /// failover.
-    pub copies: u64,
+    #[serde(alias = "copies")]
+    pub replicas: u64,
     /// Changes of connections that another node has not confirmed. If this node died now, these
     /// connections would end.
     pub unconfirmed: u64,
@@ -209,7 +210,7 @@ pub struct Vip {
     /// Members to which this node does not hand the VIP back yet (failback damping), with the
     /// seconds left.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub damped: BTreeMap<String, u64>,
+    pub failback_delay_seconds: BTreeMap<String, u64>,
     /// The trace of the latest failover; absent until the holder has published it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,

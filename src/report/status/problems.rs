@@ -296,12 +296,12 @@ problems! {
     NodeLate() "node_late" Note Node after 0 s:
         "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`."
         => node::node_late;
-    SecretChanges(used: u32, others: Vec<u32>) "secret_changes" Note Node after 0 s:
+    SecretRotating(used: u32, others: Vec<u32>) "secret_rotating" Note Node after 0 s:
         "A node accepts two secrets, because the cluster's secret is being changed."
-        => node::secret_changes;
-    HandBackDelayed(vip: String, member: String) "hand_back_delayed" Note Node after 1 s:
+        => node::secret_rotating;
+    FailbackDelayed(vip: String, member: String) "failback_delayed" Note Node after 1 s:
         "A VIP does not return to its usual node yet, because that node has lost it repeatedly."
-        => vip::hand_back_delayed;
+        => vip::failback_delayed;
 }
 
 impl ProblemKind {
@@ -339,7 +339,7 @@ impl Problem {
             | Self::DrainingBlocked {}
             | Self::OutOfResources {}
             | Self::ReloadRefused { .. }
-            | Self::SecretChanges { .. } => SubjectKind::Node.named(node),
+            | Self::SecretRotating { .. } => SubjectKind::Node.named(node),
             Self::NoMajority { cluster, .. } => SubjectKind::Cluster.named(cluster),
             Self::ProcessUnconfined { process, .. } => SubjectKind::Process.named(process),
             Self::VotersDiffer { member, .. }
@@ -361,7 +361,7 @@ impl Problem {
             | Self::ListenAddressUnknown { vip, .. }
             | Self::SubnetUnknown { vip, .. }
             | Self::DrainingUnavailable { vip, .. }
-            | Self::HandBackDelayed { vip, .. } => SubjectKind::Vip.named(vip),
+            | Self::FailbackDelayed { vip, .. } => SubjectKind::Vip.named(vip),
             Self::LimitNear {
                 service: Some(service),
             }

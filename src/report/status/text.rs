@@ -57,7 +57,7 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         }
     }
     if let Some(forwarding) = &status.forwarding {
-        let copies = forwarding.copies;
+        let copies = forwarding.replicas;
         let unconfirmed = forwarding.unconfirmed;
         let delay = forwarding.delay_microseconds as f64 / 1000.0;
         writeln!(
@@ -582,7 +582,7 @@ myweb                                                     3
         report(
             &mut status,
             [
-                Problem::HandBackDelayed {
+                Problem::FailbackDelayed {
                     vip: "vi_1".into(),
                     member: "ha2".into(),
                 },

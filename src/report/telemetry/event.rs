@@ -99,10 +99,10 @@ events! {
     WARN "node.not_ready" NodeNotReady(node: &'a str)
         "The node can't serve any more."
         => "`{node}` can't serve any more.";
-    WARN "node.moved" NodeMoved(node: &'a str, from: &'a str, to: &'a str)
+    WARN "node.address_changed" NodeAddressChanged(node: &'a str, from: &'a str, to: &'a str)
         "The machine has lost the node's address, or has it again: the node uses another one."
         => "`{node}` uses the address {to} instead of {from}.";
-    WARN "node.late" NodeLate(late_ms: f64, more: u64)
+    WARN "node.late" NodeLate(late_ms: f64, suppressed: u64)
         "The control loop woke up late: the host did not let the daemon run in time."
         => "The control loop woke up {late_ms} ms late.";
     INFO "node.upgraded" NodeUpgraded(node: &'a str, from: &'a str, to: &'a str)
@@ -140,7 +140,7 @@ events! {
     INFO "vip.moved" VipMoved(vip: &'a str, from: Option<&'a str>, to: &'a str, term: u32, trace_id: &'a str)
         "The VIP has another holder than before. Every node logs this."
         => "`{vip}` has moved[ from `{from}`] to `{to}`.";
-    WARN "vip.conflict" VipConflict(vip: &'a str, source: &'a str, by: &'a str, more: u64)
+    WARN "vip.conflict" VipConflict(vip: &'a str, source: &'a str, by: &'a str, suppressed: u64)
         "Another node or host uses a VIP that this node holds, detected by ARP or by an advertisement."
         => "`{by}` also uses `{vip}`.";
     WARN "vip.address_removed" VipAddressRemoved(vip: &'a str)
@@ -187,13 +187,13 @@ events! {
     WARN "backend.lookup_failed" BackendLookupFailed(service: &'a str, backend: &'a str, name: &'a str, reason: &'a str)
         "The lookup of the backend's name fails. The last known addresses stay in use."
         => "The lookup of {name} for `{service}/{backend}` fails: {reason}.";
-    WARN "backend.passed_over" BackendPassedOver(service: &'a str, backend: &'a str, reason: &'a str, more: u64)
+    WARN "backend.connect_failed" BackendConnectFailed(service: &'a str, backend: &'a str, reason: &'a str, suppressed: u64)
         "A connection to the backend failed. The backend gets no others until a health check succeeds."
         => "A connection to `{service}/{backend}` has failed: {reason}.";
-    WARN "backend.no_local_port" BackendNoLocalPort(service: &'a str, backend: &'a str, more: u64)
+    WARN "backend.no_local_port" BackendNoLocalPort(service: &'a str, backend: &'a str, suppressed: u64)
         "All local ports for connections to the backend are in use, so the client gets the next backend. See `net.ipv4.ip_local_port_range`."
         => "No local port is free for connections to `{service}/{backend}`.";
-    WARN "service.no_backend" ServiceNoBackend(service: &'a str, more: u64)
+    WARN "service.no_backend" ServiceNoBackend(service: &'a str, suppressed: u64)
         "A client's connection was closed because no backend is usable."
         => "A client of `{service}` was closed, because no backend is usable.";
     WARN "service.full" ServiceFull(service: &'a str, source: Option<&'a str>)
@@ -213,13 +213,13 @@ events! {
         "A command of `notify` has failed, was refused, or was killed."
         => "`notify` of `{vip}` has failed for {state}: {reason}.";
 
-    INFO "operator.said" OperatorSaid(of: &'a str, says: &'a str, lasting: &'a str, by: &'a str)
+    INFO "override.set" OverrideSet(target: &'a str, value: &'a str, duration: &'a str, by: &'a str)
         "An operator has set an override on this node."
-        => "An operator has set `{of}` to {says}.";
-    INFO "operator.forget" OperatorForget(member: &'a str, by: &'a str)
+        => "An operator has set `{target}` to {value}.";
+    INFO "member.forgotten" MemberForgotten(member: &'a str, by: &'a str)
         "An operator has removed a dead node from the cluster with `chinthe forget`."
         => "An operator has removed `{member}` from the cluster.";
-    INFO "operator.adopt" OperatorAdopt(vip: &'a str, undo: bool, by: &'a str)
+    INFO "vip.adopt_requested" VipAdoptRequested(vip: &'a str, undo: bool, by: &'a str)
         "An operator has asked this node to take a VIP from keepalived, or to give it back."
         => "An operator has asked to move `{vip}` between keepalived and this node.";
 
@@ -229,7 +229,7 @@ events! {
     WARN "guard.started" GuardStarted()
         "Another guard has started."
         => "Another guard has started.";
-    WARN "guard.trouble" GuardTrouble(error: &'a str)
+    WARN "guard.error" GuardError(error: &'a str)
         "The guard could not carry out an order, or there is no guard."
         => "The guard could not carry out an order: {error}.";
     INFO "fence.up" FenceUp()
@@ -244,7 +244,7 @@ events! {
     WARN "forwarding.missing" ForwardingMissing(reason: &'a str)
         "The kernel does not forward them. This node can't serve."
         => "The kernel does not forward connections: {reason}.";
-    WARN "forwarding.filtered" ForwardingFiltered(chain: &'a str)
+    WARN "forwarding.blocked" ForwardingBlocked(chain: &'a str)
         "A chain of the host's firewall drops forwarded packets by default, and no rule admits the clients. `chinthe doctor` shows such a rule."
         => "The firewall drops forwarded clients in `{chain}`.";
     WARN "forwarder.lost" ForwarderLost(error: &'a str)
@@ -253,16 +253,16 @@ events! {
     ERROR "worker.stuck" WorkerStuck()
         "A worker of the proxy hangs. This node can't serve."
         => "A worker of the proxy hangs.";
-    INFO "worker.turns" WorkerTurns()
+    INFO "worker.resumed" WorkerResumed()
         "The worker runs again."
         => "The worker of the proxy runs again.";
-    WARN "peer.refused" PeerRefused(channel: &'a str, reason: &'a str, from: Option<&'a str>, more: u64)
+    WARN "peer.refused" PeerRefused(channel: &'a str, reason: &'a str, from: Option<&'a str>, suppressed: u64)
         "A datagram was dropped: it is forged, has another secret, or is from another cluster."
         => "A message[ from {from}] was refused (reason: {reason}).";
-    ERROR "peer.name_taken" PeerNameTaken(node: &'a str, address: &'a str, younger: bool)
+    ERROR "peer.name_taken" PeerNameTaken(node: &'a str, address: &'a str, started_later: bool)
         "Another node has the same name as this one. The node that started later stops."
         => "The node at {address} is also called `{node}`.";
-    WARN "gossip.died" GossipDied(restarts: u64)
+    WARN "gossip.failed" GossipFailed(restarts: u64)
         "Gossip has failed and is started again. Failovers work without it."
         => "Gossip has failed and starts again.";
 }

@@ -105,7 +105,7 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
             ),
             (
                 "chinthe_forwarding_copies",
-                &forwarding.copies,
+                &forwarding.replicas,
                 "Open connections of other nodes that this one would continue. Only for services with `forward = \"kernel\"`.",
             ),
             (
@@ -346,7 +346,7 @@ fn add_vip(families: &mut Families<'_>, vip: &Vip, node: &str) {
             ),
             (
                 "chinthe_vip_damped_members",
-                &vip.damped.len(),
+                &vip.failback_delay_seconds.len(),
                 "Members to which this node does not hand the VIP back yet (failback damping).",
             ),
         ],

@@ -157,11 +157,11 @@ fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbo
     scene
         .lab
         .wait_for("ha2 to say that it waits", WAIT_TIMEOUT, || {
-            ha2.status()
-                .is_ok_and(|status| status["vips"][0]["damped"]["ha1"].as_u64() > Some(0))
-                && ha2
-                    .metric("chinthe_vip_damped_members{vip=\"vi_1\"}")
-                    .is_ok_and(|value| value == Some(1.0))
+            ha2.status().is_ok_and(|status| {
+                status["vips"][0]["failback_delay_seconds"]["ha1"].as_u64() > Some(0)
+            }) && ha2
+                .metric("chinthe_vip_damped_members{vip=\"vi_1\"}")
+                .is_ok_and(|value| value == Some(1.0))
         })?;
     let candidate = |status: &serde_json::Value| status["vips"][0]["candidates"][0].clone();
     scene

@@ -182,8 +182,7 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
         .lab
         .wait_for("an abandoned request to arrive", WAIT_TIMEOUT, || {
             yields = (yields * 2).min(1_000_000);
-            abandon(requests[0].0, ready, yields).is_ok()
-                && ha1.log_text().contains("operator.said")
+            abandon(requests[0].0, ready, yields).is_ok() && ha1.log_text().contains("override.set")
         })?;
     scene.lab.wait_for("a command to work", WAIT_TIMEOUT, || {
         ha1.command()

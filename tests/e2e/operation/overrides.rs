@@ -140,7 +140,7 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
     let log = ha1.log_text();
     assert!(
         log.contains(
-            "operator.said of=\"myweb/web1\" says=\"drain\" lasting=\"until changed\" by=\"user "
+            "override.set target=\"myweb/web1\" value=\"drain\" duration=\"until changed\" by=\"user "
         ),
         "{log}"
     );

@@ -55,10 +55,10 @@ fn await_change(scene: &Scene, expected: usize) -> Outcome {
                 let is_alive = |member: &serde_json::Value| member["state"] == "alive";
                 changes
                     .iter()
-                    .filter(|(kind, _)| kind == "secret_changes")
+                    .filter(|(kind, _)| kind == "secret_rotating")
                     .count()
                     == expected
-                    && changes.iter().all(|(kind, _)| kind == "secret_changes")
+                    && changes.iter().all(|(kind, _)| kind == "secret_rotating")
                     && node.status().is_ok_and(|status| {
                         status["members"]
                             .as_array()

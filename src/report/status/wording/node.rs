@@ -129,7 +129,7 @@ pub(crate) fn reload_refused(node: &str, error: &str) -> Wording {
     )
 }
 
-pub(crate) fn secret_changes(node: &str, used: &u32, others: &[u32]) -> Wording {
+pub(crate) fn secret_rotating(node: &str, used: &u32, others: &[u32]) -> Wording {
     let others = list("", others.iter().map(|id| format!("{id:08x}")), ", ");
     let hint = "this ends when `chinthe secret rotate` has finished on all nodes";
     Wording::of_node(

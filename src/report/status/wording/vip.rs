@@ -120,7 +120,7 @@ pub(crate) fn subnet_unknown(node: &str, vip: &str, interface: &str) -> Wording 
     Wording::of_node(format!("{cause}: hosts of this subnet get no answer"), hint)
 }
 
-pub(crate) fn hand_back_delayed(_node: &str, vip: &str, member: &str) -> Wording {
+pub(crate) fn failback_delayed(_node: &str, vip: &str, member: &str) -> Wording {
     let message =
         format!("`{vip}` does not return to `{member}` yet: `{member}` has lost it repeatedly");
     Wording::of_cluster(

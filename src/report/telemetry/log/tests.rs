@@ -172,10 +172,10 @@ fn a_blocked_reader_does_not_block_the_log_and_dropped_lines_are_counted() {
     let dropped = layer.dropped.clone();
     tracing::subscriber::with_default(Registry::default().with(layer), || {
         // Log a few more lines than the queue holds, because the writer may have taken one out.
-        for more in 0..QUEUE_LINES as u64 + 10 {
+        for suppressed in 0..QUEUE_LINES as u64 + 10 {
             Event::ServiceNoBackend {
                 service: "myweb",
-                more,
+                suppressed,
             }
             .emit();
         }
@@ -197,7 +197,7 @@ fn an_event_has_the_name_level_and_fields_of_its_description() {
             vip: "vi_1",
             source: "arp",
             by: "02:00:00:00:00:01",
-            more: 2,
+            suppressed: 2,
         }
         .emit();
     });

@@ -309,7 +309,7 @@ pub(super) fn begin_rotation(it: &mut Recording<'_>) -> Outcome {
     BufReader::new(output).read_line(&mut String::new())?;
     rotation.kill()?;
     rotation.wait()?;
-    await_listed(&it.stage.lab, "ha2", "secret_changes", &[])?;
+    await_listed(&it.stage.lab, "ha2", "secret_rotating", &[])?;
     it.record(1);
     it.hold(10);
     Ok(())
