@@ -10,6 +10,7 @@ use chinthe_lab::{ClientPlan, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV
 use socket2::{Domain, Socket, Type};
 
 use crate::support::active_cluster::{Cluster, ECHO_PORT, config, echo};
+use crate::support::edit::{Edit, toml};
 use crate::support::firewall::save_rules;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
@@ -475,7 +476,7 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
     let recipe = include_str!("../../../config/bgp/chinthe.toml");
     let check = &recipe[recipe.find("[[check]]").ok_or("the recipe has a check")?..];
     for node in cluster.lab.nodes() {
-        let tracked = file(node)?.replace("track = [", "track = [{ check = 'bgp' }, ");
+        let tracked = file(node)?.with_item("vip.0.track.0", toml("{ check = 'bgp' }"));
         change(node, &format!("{tracked}\n{check}"))?;
     }
     cluster.await_shares(&[1, 2, 3])?;
@@ -501,10 +502,9 @@ fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> 
     };
     let open = cluster.connect(40)?;
     let text = config(3, cluster.vip, false, "active = 'all'");
-    let text = text.replace(
-        &format!("['0.0.0.0:{ECHO_PORT}', '[::]:{ECHO_PORT}']"),
-        "['0.0.0.0:9002']",
-    );
+    let text = text
+        .with("service.2.listen", toml("['0.0.0.0:9002']"))
+        .with("service.3.listen", toml("['0.0.0.0:9002']"));
     for node in cluster.lab.nodes() {
         fs::write(node.config(), &text)?;
         host::prepare(node)?;

@@ -16,6 +16,7 @@ use chinthe_lab::{Node, Sandbox, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::active_cluster::{Cluster, config};
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker};
@@ -128,14 +129,10 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
 
     let options =
         "active = 'all'\nlocal_ports = [443]\ndrain_timeout = '2m'\npreempt_damping = false";
-    let with_services = config(3, cluster.vip, cluster.is_routed, options);
-    let lines = with_services
-        .lines()
-        .take_while(|line| *line != "[[service]]");
-    let lines: Vec<_> = lines.filter(|line| !line.starts_with("track")).collect();
-    let text = lines
-        .join("\n")
-        .replace("ha1 = 102, ha2 = 101", "ha1 = 120, ha2 = 110")
+    let text = config(3, cluster.vip, cluster.is_routed, options)
+        .without("service")
+        .without("vip.0.track")
+        .with("vip.0.priority", toml("{ ha1 = 120, ha2 = 110 }"))
         + TRACK;
     let log_of = |node: &Node| lab.logs().join(format!("{}-server.log", node.name()));
     let mut programs = Vec::new();

@@ -10,6 +10,7 @@ use chinthe_lab::{
 };
 
 use crate::election::client_network;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
@@ -177,7 +178,7 @@ fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
     let text = fs::read_to_string(ha1.config())?;
     fs::write(
         ha1.config(),
-        text.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"3s\"\n"),
+        text.with_options("service.*", "drain_timeout = '3s'"),
     )?;
     tell(&scene.lab, &["reload"])?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
@@ -214,13 +215,13 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
     // The listeners come with a reload, when the daemon has no privileges any more.
     let text = fs::read_to_string(lab.node("ha1")?.config())?;
     let text = text
-        .replace("0.0.0.0:", &format!("{VIP}:"))
-        .replace("[::]:", &format!("[{TARGET_IPV6}]:"));
+        .with_text("0.0.0.0:", &format!("{VIP}:"))
+        .with_text("[::]:", &format!("[{TARGET_IPV6}]:"));
     for node in lab.nodes() {
         fs::write(
             node.config(),
-            text.replace(":69]:9000", ":69]:9002")
-                .replace(".69:9000", ".69:9002"),
+            text.with("service.1.listen.0", format!("{VIP}:9002"))
+                .with("service.1.listen.1", format!("[{TARGET_IPV6}]:9002")),
         )?;
         node.start()?;
     }
@@ -234,7 +235,7 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
     };
     reload(&text)?;
     let mut all = vec![scene.lab.sessions(CONNECTIONS)?];
-    reload(&text.replace("ha2 = 100", "ha2 = 110"))?;
+    reload(&text.with("vip.0.priority.ha2", 110))?;
     scene.await_holder("ha2", WAIT_TIMEOUT)?;
     for next in ["ha3", "ha2", "ha1"] {
         all.push(scene.lab.sessions(CONNECTIONS)?);

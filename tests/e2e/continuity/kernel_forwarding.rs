@@ -13,6 +13,7 @@ use chinthe_lab::{
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::nft;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
@@ -212,7 +213,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         let text = fs::read_to_string(node.config())?;
         fs::write(
             node.config(),
-            text.replace("[[vip]]\n", "[[vip]]\npreempt_damping = false\n"),
+            text.with_options("vip.0", "preempt_damping = false"),
         )?;
         node.start()?;
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, TARGET_IPV6, holds_within};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::{await_spreading, drop_packets};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
@@ -303,7 +304,7 @@ fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandb
     let ha2 = cluster.lab.node("ha2")?;
     fs::write(
         ha2.config(),
-        fs::read_to_string(ha2.config())?.replace("'1s'", "'never'"),
+        fs::read_to_string(ha2.config())?.with("vip.0.drain_timeout", "never"),
     )?;
     ha2.command().arg("reload").succeed()?;
     let open = cluster.connect("client", 2)?;

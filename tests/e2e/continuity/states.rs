@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, holds_within};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::nftables::await_rest;
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::reload::{change, file, tell, with};
+use crate::support::reload::{change, file, tell};
 use crate::support::scene::{self, WAIT_TIMEOUT, has_address, holder};
 
 pub(super) const TESTS: &[Test] = &[
@@ -240,9 +241,9 @@ impl Cluster {
         self.await_holder(name)
     }
 
-    fn reload(&self, from: &str, to: &str) -> Outcome {
+    fn reload(&self, path: &str, value: &str) -> Outcome {
         for node in self.0.nodes().iter().rev() {
-            change(node, &with(&file(node)?, from, to))?;
+            change(node, &file(node)?.with(path, toml(value)))?;
         }
         Ok(())
     }
@@ -552,7 +553,7 @@ fn a_node_that_serves_a_share_treats_clients_as_specified(sandbox: Sandbox) -> O
     }
     let cluster = Cluster::start(sandbox)?;
     let stranded = cluster.connect("ha2", LOCAL, 1, 64)?;
-    cluster.reload("'holder'", "'all'")?;
+    cluster.reload("vip.0.active", "'all'")?;
     assert_reset(&stranded);
     cluster.await_shares(2)?;
     // Only from a node do the two high TTLs mark a packet as passed on. They do shorten its way in
@@ -568,7 +569,7 @@ fn a_node_that_serves_a_share_treats_clients_as_specified(sandbox: Sandbox) -> O
     assert_continue(&open.lasting);
 
     let at_former_port = cluster.connect("ha1", LOCAL, 1, 64)?;
-    cluster.reload("[5000]", "[5001]")?;
+    cluster.reload("vip.0.local_ports", "[5001]")?;
     assert_reset(&at_former_port);
 
     run(cluster.0.machine("ha2")?, "ip link set eth1 mtu 1400")?;

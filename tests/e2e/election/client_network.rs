@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Client, ConfigSource, Lab, LabError, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 
@@ -20,15 +21,9 @@ const LIMIT: Duration = Duration::from_secs(3);
 
 /// Starts two nodes. Returns when ha1 holds the VIP and the client is served.
 pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
-    let text = DEFAULT_CONFIG.replace("192.168.56.69", &VIP.to_string());
-    let text = text.replace(
-        "interface = \"eth1\"",
-        &format!("interface = \"{INTERFACE}\""),
-    );
-    assert!(
-        text.contains(&VIP.to_string()) && text.contains(INTERFACE),
-        "{text}"
-    );
+    let text = DEFAULT_CONFIG
+        .with("vip.0.address", VIP.to_string())
+        .with("vip.0.interface", INTERFACE);
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()

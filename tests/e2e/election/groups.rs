@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use chinthe_lab::{ConfigSource, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, has_address};
@@ -19,8 +20,7 @@ fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -
     let second = format!(
         "name = 'vi_2'\naddress = '{INNER}'\ninterface = 'eth2'\npriority = {{ ha2 = 200 }}"
     );
-    let text =
-        format!("{DEFAULT_CONFIG}[[vip]]\n{second}").replace("[[vip]]", "[[vip]]\ngroup = 'web'");
+    let text = format!("{DEFAULT_CONFIG}[[vip]]\n{second}").with_options("vip.*", "group = 'web'");
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()

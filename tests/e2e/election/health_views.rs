@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::cluster::{SEED, file, members};
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, backend, holder, sum};
 
@@ -21,10 +22,8 @@ const INTERVAL_TEXT: &str = "500ms";
 
 /// Starts nodes with one seed. Returns when `first` holds the VIP and all health views are known.
 fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Scene, LabError> {
-    let priority = format!("priority = {{ {first} = 110 }}");
-    let text =
-        file(&[SEED], INTERVAL_TEXT, "").replace("priority = { ha1 = 105, ha2 = 104 }", &priority);
-    assert!(text.contains(&priority), "{text}");
+    let priority = toml(&format!("{{ {first} = 110 }}"));
+    let text = file(&[SEED], INTERVAL_TEXT, "").with("vip.0.priority", priority);
     let lab = Lab::builder(sandbox)
         .program(CHINTHE)
         .nodes(nodes)

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -191,8 +192,7 @@ fn a_port_that_fails_only_at_the_vip_moves_nothing_while_another_one_answers(
     for node in lab.nodes() {
         fs::write(
             node.config(),
-            fs::read_to_string(node.config())?
-                .replace("forward =", "path_check = false\nforward ="),
+            fs::read_to_string(node.config())?.with_options("service.1", "path_check = false"),
         )?;
     }
     lab.node("ha1")?

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
 use crate::support::cluster::{SEED, file};
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload;
@@ -177,8 +178,7 @@ fn a_daemon_killed_with_its_guard_is_waited_for(sandbox: Sandbox) -> Outcome {
 
 /// Holder and voters disagree about the length of a grant until all have reloaded.
 fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
-    let line = |timeout| format!("hang_timeout = \"{timeout}\"\n");
-    let scene = start(sandbox, &line("250ms"))?;
+    let scene = start(sandbox, "hang_timeout = \"250ms\"\n")?;
     let ha1 = scene.node("ha1")?;
     let original = reload::file(ha1)?;
     let term = reload::term(ha1)?;
@@ -192,7 +192,7 @@ fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
                 let since = Instant::now();
                 reload::change(
                     scene.node(name)?,
-                    &reload::with(&original, &line("250ms"), &line(timeout)),
+                    &original.with("cluster.hang_timeout", timeout),
                 )?;
                 reload::answers(&scene, since, 40)?;
                 assert_eq!(reload::term(ha1)?, term, "{timeout} on {name}");

@@ -7,6 +7,7 @@ use std::net::TcpListener;
 
 use chinthe_lab::{ConfigSource, LabError, Sandbox};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
@@ -22,15 +23,12 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn config(check: &str, weight: i16) -> String {
-    DEFAULT_CONFIG
-        .replace(
-            "service = \"myweb\", weight = 2",
-            &format!("check = 'it', weight = {weight}"),
+    format!("{DEFAULT_CONFIG}[[check]]\nname = 'it'\n{check}\n")
+        .with(
+            "vip.0.track.0",
+            toml(&format!("{{ check = 'it', weight = {weight} }}")),
         )
-        .replace(
-            "[[vip]]",
-            &format!("[[check]]\nname = 'it'\n{check}\n[[vip]]\npreempt_damping = false"),
-        )
+        .with_options("vip.0", "preempt_damping = false")
 }
 
 /// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP
@@ -69,8 +67,7 @@ fn a_program_that_binds_only_the_vip_fails_its_check_without_an_outage(
         "type = 'tcp'\nport = 8080\ninterval = '200ms'\ntimeout = '2s'",
         60,
     );
-    let (without_service, _) = text.split_once("[[service]]").ok_or("no service")?;
-    let config = ConfigSource::Text(without_service.into());
+    let config = ConfigSource::Text(text.without("service"));
     let lab = scene::default_cluster(sandbox).config(config).start()?;
     let ha1 = lab.node("ha1")?;
     let await_outage = |expected: bool| {
@@ -92,7 +89,7 @@ fn a_program_that_binds_only_the_vip_fails_its_check_without_an_outage(
 
 fn a_move_counts_only_while_the_program_runs_on_its_destination(sandbox: Sandbox) -> Outcome {
     let check = "type = 'tcp'\nport = 8080\ninterval = '200ms'\ntimeout = '2s'";
-    let text = config(check, 60).replace("[[vip]]", "[[vip]]\nlocal_ports = [8080]");
+    let text = config(check, 60).with_options("vip.0", "local_ports = [8080]");
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
     let start_program = |name| -> Result<TcpListener, Box<dyn Error>> {
         let namespace = scene.lab.machine(name)?.namespace();

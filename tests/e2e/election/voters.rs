@@ -9,11 +9,12 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
 use crate::support::cluster::members;
+use crate::support::edit::{Edit, toml};
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::reload::{self, with};
+use crate::support::reload;
 use crate::support::scene::{
     self, CHINTHE, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip,
 };
@@ -42,15 +43,11 @@ scp() { echo "scp $*"; read -r <&3; }
 
 /// The file of three nodes, without a quorum.
 fn three_nodes() -> String {
-    with(
-        DEFAULT_CONFIG,
-        "\n\n[[vip]]",
-        "\nha3 = \"192.168.56.23\"\n\n[[vip]]",
-    )
+    DEFAULT_CONFIG.with_options("cluster.nodes", "ha3 = \"192.168.56.23\"")
 }
 
 fn with_majority(file: &str) -> String {
-    with(file, "[cluster]\n", "[cluster]\nquorum = \"majority\"\n")
+    file.with_options("cluster", "quorum = \"majority\"")
 }
 
 /// Starts ha1 to ha3 in a lab with five machines.
@@ -138,11 +135,7 @@ fn await_voters(lab: &Lab, machines: &[&str]) -> Outcome {
 fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     sandbox: Sandbox,
 ) -> Outcome {
-    let file = with(
-        &three_nodes(),
-        "address = \"192.168.56.69\"",
-        "addresses = [\"192.168.56.69\", \"fd56::69\"]",
-    );
+    let file = three_nodes().with_addresses("\"192.168.56.69\", \"fd56::69\"");
     let scene = start(sandbox, file.clone())?;
     let lab = &scene.lab;
     let all = ["ha1", "ha2", "ha3", "ha4", "ha5"];
@@ -190,9 +183,8 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
 
 fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbox) -> Outcome {
     let three = with_majority(&three_nodes());
-    let add = |file: &str, line: &str| with(file, "\n\n[[vip]]", &format!("\n{line}\n\n[[vip]]"));
-    let four = add(&three, "ha4 = \"192.168.56.24\"");
-    let five = add(&four, "ha5 = \"192.168.56.25\"");
+    let four = three.with_options("cluster.nodes", "ha4 = \"192.168.56.24\"");
+    let five = four.with_options("cluster.nodes", "ha5 = \"192.168.56.25\"");
     let scene = start(sandbox, three.clone())?;
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
@@ -210,7 +202,8 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     let output = ha3.command().arg("reload").exit_with(&[1])?;
     assert!(output.contains("start that node"), "{output}");
     let ha4 = scene.node("ha4")?;
-    fs::write(ha4.config(), with(&four, "ha2 = 100", "ha4 = 200"))?;
+    let priority = toml("{ ha1 = 101, ha4 = 200 }");
+    fs::write(ha4.config(), four.with("vip.0.priority", &priority))?;
     ha4.start()?;
     lab.wait_for("the new voter", WAIT_TIMEOUT, || {
         ha3.command().arg("reload").succeed().is_ok()
@@ -226,7 +219,7 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     await_problem(lab, "ha1", "voters_differ", &["`ha3`", "differ by"])?;
     await_problem(lab, "ha3", "voters_differ", &["`ha1`", "differ by"])?;
 
-    fs::write(ha4.config(), with(&three, "ha2 = 100", "ha4 = 200"))?;
+    fs::write(ha4.config(), three.with("vip.0.priority", priority))?;
     ha4.start()?;
     await_problem(lab, "ha1", "voters_differ", &["`ha4` is not in"])?;
     await_problem(lab, "ha4", "voters_differ", &["`ha4` is not in"])?;
@@ -242,11 +235,8 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
 }
 
 fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
-    let timeout = format!(
-        "[cluster]\nhang_timeout = '{}s'\n",
-        LONG_HANG_TIMEOUT.as_secs()
-    );
-    let file = with(&with_majority(&three_nodes()), "[cluster]\n", &timeout);
+    let timeout = format!("hang_timeout = '{}s'", LONG_HANG_TIMEOUT.as_secs());
+    let file = with_majority(&three_nodes()).with_options("cluster", &timeout);
     let scene = start(sandbox, file)?;
     let lab = &scene.lab;
     let ha3 = scene.node("ha3")?;
@@ -285,7 +275,7 @@ fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -
     };
     await_voters(lab, &["ha1", "ha2", "ha3"])?;
 
-    write(&with(&three, "quorum", "qorum"))?;
+    write(&three.renamed("cluster.quorum", "qorum"))?;
     reload(1)?;
     fs::write(ha2.config(), &three)?;
     await_problem(lab, "ha2", "reload_refused", &["`ha3`"])?;
@@ -302,7 +292,7 @@ fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -
     await_voters(lab, &["ha1", "ha2", "ha3"])?;
     scene.await_home()?;
 
-    let with_witness = with(&three, "quorum", "witness = ['ha1']\nquorum");
+    let with_witness = three.with_options("cluster", "witness = ['ha1']");
     write(&with_witness)?;
     reload(0)?;
     await_voters(lab, &["ha1", "ha2", "ha3"])?;
@@ -323,7 +313,7 @@ fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -
     await_listed(lab, "ha1", "node_stopped", &["`ha3`"])?;
     await_problem(lab, "ha2", "no_spare", &["`ha1` or `ha2`"])?;
 
-    write(&with(&with_witness, "\nha3 = \"192.168.56.23\"", ""))?;
+    write(&with_witness.without("cluster.nodes.ha3"))?;
     let output = reload(0)?;
     assert!(
         output.contains("warning: line") && output.contains("with 2 nodes"),

@@ -18,10 +18,11 @@ use serde_json::Value;
 
 use crate::monitoring::public_dashboards;
 use crate::support::cluster::file;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, peers_are_required, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
-use crate::support::reload::{change, with};
+use crate::support::reload::change;
 use crate::support::scene::{CHINTHE, Scene, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, Stage};
 
@@ -232,7 +233,8 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     let text = fs::read_to_string(root().join("dashboards/rules.yml"))?;
     fs::write(
         &rules,
-        with(&with(&text, "for: 1m", "for: 1s"), "for: 2m", "for: 2s"),
+        text.with_text("for: 1m", "for: 1s")
+            .with_text("for: 2m", "for: 2s"),
     )?;
     let _prometheus = Prometheus::start(
         &lab.logs().with_file_name("prometheus"),
@@ -377,11 +379,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     await_tiles(&well)?;
     let began = Instant::now();
 
-    reload(&with(
-        &two,
-        "name = \"web1\"",
-        "name = \"web1\"\nweight = 2",
-    ))?;
+    reload(&two.with_options("service.0.backend.0", "weight = 2"))?;
     sees("max(chinthe_backend_weight)", 2.0)?;
     for node in [ha1, ha2] {
         operate(node, &["upgrade"])?;

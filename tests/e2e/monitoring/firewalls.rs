@@ -6,6 +6,7 @@ use std::net::TcpStream;
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, await_problem};
@@ -32,9 +33,7 @@ const DOCKER: &str = "iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N 
     iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -j ACCEPT";
 
 fn forwarded() -> String {
-    let (cluster, _) = DEFAULT_CONFIG
-        .split_once("[[service]]")
-        .expect("it has a service");
+    let cluster = DEFAULT_CONFIG.without("service");
     format!(
         "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\nforward = 'kernel'\n\
         backend = [{{ name = 'web1', address = '192.168.56.11:80' }}, {{ name = 'web2', address = '192.168.56.12:80' }}]\n"
@@ -44,9 +43,9 @@ fn forwarded() -> String {
 /// The file of [`forwarded`] for one node. `doctor` would wait for the answer of another one.
 fn alone() -> String {
     forwarded()
-        .replace(", \"192.168.56.22\"", "")
-        .replace("ha2 = \"192.168.56.22\"\n", "")
-        .replace(", ha2 = 100", "")
+        .without("cluster.seeds.1")
+        .without("cluster.nodes.ha2")
+        .without("vip.0.priority.ha2")
 }
 
 fn shell(node: &Node, script: &str) -> Outcome {
@@ -162,7 +161,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
 fn a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients(
     sandbox: Sandbox,
 ) -> Outcome {
-    let proxied = alone().replace("'kernel'", "'proxy'");
+    let proxied = alone().with("service.0.forward", "proxy");
     let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(proxied.clone()))
@@ -198,7 +197,7 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
     if !is_installed("iptables", "iptables") {
         return Ok(());
     }
-    let proxied = alone().replace("'kernel'", "'proxy'");
+    let proxied = alone().with("service.0.forward", "proxy");
     let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(proxied))
@@ -243,7 +242,7 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
 }
 
 fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome {
-    let proxied = alone().replace("'kernel'", "'proxy'");
+    let proxied = alone().with("service.0.forward", "proxy");
     let lab = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(proxied))

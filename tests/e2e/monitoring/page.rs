@@ -51,11 +51,11 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
     fs::write(&token, format!("{TOKEN}\n"))?;
     fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
     let admin = format!(
-        "[admin]\nlisten = \"0.0.0.0:7781\"\ntoken_file = \"{}\"\n\n[[vip]]",
+        "[admin]\nlisten = \"0.0.0.0:7781\"\ntoken_file = \"{}\"\n",
         token.display()
     );
     for node in lab.nodes() {
-        fs::write(node.config(), DEFAULT_CONFIG.replacen("[[vip]]", &admin, 1))?;
+        fs::write(node.config(), format!("{DEFAULT_CONFIG}{admin}"))?;
         node.start()?;
     }
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;

@@ -14,6 +14,7 @@ use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, TARGET, holds_within};
 use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, prlimit};
 use rustix::thread::{set_thread_gid, set_thread_uid};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
@@ -39,12 +40,6 @@ pub(super) const TESTS: &[Test] = &[
 fn operate(node: &Node, words: &[&str]) -> Outcome {
     node.command().args(words).succeed()?;
     Ok(())
-}
-
-/// Replaces a part of the usual configuration.
-fn with(from: &str, to: &str) -> ConfigSource {
-    assert!(DEFAULT_CONFIG.contains(from), "{from}");
-    ConfigSource::Text(DEFAULT_CONFIG.replacen(from, to, 1))
 }
 
 fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbox) -> Outcome {
@@ -101,7 +96,7 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
 
     crate::support::reload::force(
         ha1,
-        &DEFAULT_CONFIG.replace("0.0.0.0:80", "192.168.56.96:81"),
+        &DEFAULT_CONFIG.with("service.0.listen.0", "192.168.56.96:81"),
     )?;
     crate::support::problems::await_listed(
         &scene.lab,
@@ -132,15 +127,9 @@ fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -
 
 fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcome {
     // Only ha2 knows the address of the other node.
-    let seeds = "seeds = [\"192.168.56.21\", \"192.168.56.22\"]";
-    let nodes = "[cluster.nodes]\nha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\"\n";
-    assert!(
-        DEFAULT_CONFIG.contains(seeds) && DEFAULT_CONFIG.contains(nodes),
-        "{DEFAULT_CONFIG}"
-    );
     let text = DEFAULT_CONFIG
-        .replace(seeds, "seeds = [\"192.168.56.21\"]")
-        .replace(nodes, "");
+        .without("cluster.seeds.1")
+        .without("cluster.nodes");
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
@@ -183,9 +172,9 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
 }
 
 fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
-    let nodes = "[cluster.nodes]\nha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\"\n";
+    let text = DEFAULT_CONFIG.without("cluster.nodes");
     let lab = scene::default_cluster(sandbox)
-        .config(with(nodes, ""))
+        .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
     for node in lab.nodes() {
@@ -210,14 +199,10 @@ fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandbox) -> Outcome {
-    let track = "track = [{ service = \"myweb\", weight = 2 }";
     let check = "[[check]]\nname = \"disk\"\ncommand = [\"/bin/sh\", \"-c\", \"exit $(cat /run/chinthe/result || echo 0)\"]\n\
-                 interval = \"200ms\"\nfall = 2\nrise = 1\n\n[[vip]]";
-    let text = DEFAULT_CONFIG.replace(
-        track,
-        &format!("{track}, {{ check = \"disk\", weight = -10 }}"),
-    );
-    let text = text.replacen("[[vip]]", check, 1);
+                 interval = \"200ms\"\nfall = 2\nrise = 1\n";
+    let track = toml("{ check = 'disk', weight = -10 }");
+    let text = DEFAULT_CONFIG.with_item("vip.0.track.1", track) + check;
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
     scene
@@ -275,9 +260,10 @@ fn messages_that_arrive_in_one_direction_only_are_reported(sandbox: Sandbox) -> 
 }
 
 fn a_service_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
-    let listen = "listen = [\"0.0.0.0:80\"]";
-    let config = with(listen, &format!("{listen}\nmax_connections = 6"));
-    let lab = scene::default_cluster(sandbox).config(config).start()?;
+    let text = DEFAULT_CONFIG.with_options("service.0", "max_connections = 6");
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text(text))
+        .start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?.namespace();
     let open =
@@ -297,11 +283,12 @@ fn a_service_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcom
 }
 
 fn a_node_without_file_descriptors_reports_itself_and_no_backend(sandbox: Sandbox) -> Outcome {
-    let config = with(
-        "interval = \"2s\", fall = 3",
-        "interval = \"200ms\", fall = 2",
-    );
-    let lab = scene::default_cluster(sandbox).config(config).start()?;
+    let text = DEFAULT_CONFIG
+        .with("service.0.check.interval", "200ms")
+        .with("service.0.check.fall", 2);
+    let lab = scene::default_cluster(sandbox)
+        .config(ConfigSource::Text(text))
+        .start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let daemon = lab.node("ha1")?.daemon()?;
     let is_free =
@@ -365,7 +352,7 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
     await_none(&scene.lab, &["ha1", "ha2"])?;
     fs::write(
         ha2.config(),
-        DEFAULT_CONFIG.replace("interface", "interfaces"),
+        DEFAULT_CONFIG.renamed("vip.0.interface", "interfaces"),
     )?;
     ha2.reload()?;
     for node in ["ha1", "ha2"] {

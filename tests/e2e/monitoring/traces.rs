@@ -12,6 +12,7 @@ use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, holds_within};
 use serde_json::Value;
 
 use crate::support::cluster::{SEED, file};
+use crate::support::edit::Edit;
 use crate::support::harness::{self, Outcome, Test, endurance, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, FAILOVER, Scene, WAIT_TIMEOUT};
@@ -124,18 +125,13 @@ fn read(output: &str) -> Vec<BTreeMap<String, String>> {
 }
 
 /// A cluster that exports its traces to the hub's collector with a short delay.
-const UNDAMPED: &str = "[[vip]]\npreempt_damping = false\n";
-
 fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
+    // The many moves would otherwise be delayed by the damping of failbacks.
+    let text = file(&[SEED], "2s", "").with_options("vip.0", "preempt_damping = false");
     Lab::builder(sandbox)
         .program(CHINTHE)
         .nodes(nodes)
-        // The many moves would otherwise be delayed by the damping of failbacks.
-        .config(ConfigSource::Text(file(&[SEED], "2s", "").replacen(
-            "[[vip]]\n",
-            UNDAMPED,
-            1,
-        )))
+        .config(ConfigSource::Text(text))
         .environment(
             "OTEL_EXPORTER_OTLP_ENDPOINT",
             &format!("http://192.168.56.1:{PORT}"),

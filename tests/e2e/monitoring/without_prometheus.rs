@@ -5,6 +5,7 @@ use std::net::TcpListener;
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
@@ -42,8 +43,8 @@ fn the_script_and_the_webhook_of_the_guide_report_a_dead_holder(sandbox: Sandbox
         return Ok(());
     }
     let notify = guide::block(PAGE, SECTION, "toml")
-        .replace("https://alerts.example.test", "http://192.168.56.11:8080");
-    let text = DEFAULT_CONFIG.replace("track =", &format!("{notify}track ="));
+        .with_text("https://alerts.example.test", "http://192.168.56.11:8080");
+    let text = DEFAULT_CONFIG.with_options("vip.0", &notify);
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .start()?;

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::nft;
 use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::host;
@@ -92,9 +93,7 @@ fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome
 
 fn a_short_hang_has_no_effect(sandbox: Sandbox) -> Outcome {
     // The VIP returns each time.
-    let config =
-        scene::DEFAULT_CONFIG.replacen("[[vip]]\n", "[[vip]]\npreempt_damping = false\n", 1);
-    assert_ne!(config, scene::DEFAULT_CONFIG);
+    let config = scene::DEFAULT_CONFIG.with_options("vip.0", "preempt_damping = false");
     let scene = fenced_as(sandbox, &config)?;
     for millis in [50, 250, 400, 1000] {
         scene.node("ha1")?.stop_both()?;

@@ -11,11 +11,12 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Exchange, ExchangeFailure, Machine, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::{await_table, nft, save_rules};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
-use crate::support::reload::{change, file, with};
+use crate::support::reload::{change, file};
 use crate::support::scene::{self, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
@@ -164,13 +165,13 @@ fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox)
     )?;
     let ha1 = scene.node("ha1")?;
     let began = Instant::now();
-    change(ha1, &with(&file(ha1)?, "\"kernel\"", "'proxy'"))?;
+    change(ha1, &file(ha1)?.with("service.*.forward", "proxy"))?;
     scene
         .lab
         .wait_for("the forwarder's end", WAIT_TIMEOUT, || {
             ha1.processes("forwarder").is_empty()
         })?;
-    change(ha1, &with(&file(ha1)?, "'proxy'", "\"kernel\""))?;
+    change(ha1, &file(ha1)?.with("service.*.forward", "kernel"))?;
     await_table(&scene, ha1, "inet chinthe_spare")?;
     scene.await_home()?;
     let is_refused =
@@ -195,7 +196,7 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
     )?;
     let ha1 = scene.node("ha1")?;
     let kernel = file(ha1)?;
-    let proxy = with(&kernel, "\"kernel\"", "'proxy'");
+    let proxy = kernel.with("service.*.forward", "proxy");
     change(ha1, &proxy)?;
     scene
         .lab
@@ -243,7 +244,7 @@ fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandb
     // The reload does not wait for a forwarder that hangs.
     let forwarder = ha1.forwarder()?;
     kill_process(forwarder, Signal::STOP)?;
-    change(ha1, &with(&file(ha1)?, "\"kernel\"", "\"proxy\""))?;
+    change(ha1, &file(ha1)?.with("service.*.forward", "proxy"))?;
     scene
         .lab
         .wait_for("the forwarder's end", WAIT_TIMEOUT, || {

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
@@ -125,8 +126,7 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
 
 fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
     let vip = Ipv4Addr::new(203, 0, 113, 10);
-    let config = DEFAULT_CONFIG.replace(&format!("\"{VIP}\""), &format!("\"{vip}/24\""));
-    assert_ne!(config, DEFAULT_CONFIG);
+    let config = DEFAULT_CONFIG.with("vip.0.address", format!("{vip}/24"));
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
@@ -155,7 +155,7 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_vip_whose_subnet_no_node_knows_is_noted(sandbox: Sandbox) -> Outcome {
-    let config = DEFAULT_CONFIG.replace(&format!("\"{VIP}\""), "\"203.0.113.10\"");
+    let config = DEFAULT_CONFIG.with("vip.0.address", "203.0.113.10");
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(config))
         .start()?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
@@ -176,9 +177,7 @@ const IPV6_VIP: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
 
 /// A VIP with an IPv4 and an IPv6 address.
 fn start_with_both(sandbox: Sandbox) -> Result<Scene, LabError> {
-    let addresses = format!("addresses = [\"192.168.56.69\", \"{IPV6_VIP}\"]");
-    let text = DEFAULT_CONFIG.replace("address = \"192.168.56.69\"", &addresses);
-    assert!(text.contains(&addresses));
+    let text = DEFAULT_CONFIG.with_addresses(&format!("'192.168.56.69', '{IPV6_VIP}'"));
     Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))
 }
 

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
@@ -28,18 +29,8 @@ fn target() -> SocketAddr {
 /// The default configuration with these addresses for its VIP.
 fn with_addresses(addresses: &str) -> ConfigSource {
     let text = DEFAULT_CONFIG
-        .replace(
-            "address = \"192.168.56.69\"",
-            &format!("addresses = [{addresses}]"),
-        )
-        .replace(
-            "listen = [\"0.0.0.0:80\"]",
-            "listen = [\"0.0.0.0:80\", \"[::]:80\"]",
-        );
-    assert!(
-        text.contains(addresses) && text.contains("[::]:80"),
-        "{text}"
-    );
+        .with_addresses(addresses)
+        .with_item("service.0.listen.1", "[::]:80");
     ConfigSource::Text(text)
 }
 
@@ -104,7 +95,7 @@ fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
 fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
     let page = include_str!("../../../config/guide/network.md");
     let example = guide::block(page, "## A pair with IPv4 and IPv6", "toml");
-    let config = ConfigSource::Text(example.replace("2001:db8::", "fd56::"));
+    let config = ConfigSource::Text(example.with_text("2001:db8::", "fd56::"));
     let lab = scene::with_short_hang_timeout(sandbox)
         .config(config)
         .start()?;

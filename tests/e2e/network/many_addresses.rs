@@ -8,6 +8,7 @@ use chinthe_lab::{ConfigSource, Machine, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::has_table;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
@@ -62,12 +63,8 @@ fn add_interfaces(machine: &Machine, count: usize) -> Outcome {
 fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Outcome {
     let addresses =
         (0..499).map(|number| format!(", \"10.1.{}.{}\"", number / 200, 1 + number % 200));
-    let addresses = format!(
-        "addresses = [\"192.168.56.69\"{}]",
-        addresses.collect::<String>()
-    );
-    let config = DEFAULT_CONFIG.replace("address = \"192.168.56.69\"", &addresses);
-    assert_ne!(config, DEFAULT_CONFIG);
+    let addresses = format!("\"192.168.56.69\"{}", addresses.collect::<String>());
+    let config = DEFAULT_CONFIG.with_addresses(&addresses);
     let lab = scene::with_short_hang_timeout(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()

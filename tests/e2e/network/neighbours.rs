@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, TARGET, TARGET_IPV6};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -45,9 +46,9 @@ fn await_holder(lab: &Lab, name: &str) -> Result<(), LabError> {
 fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
     sandbox: Sandbox,
 ) -> Outcome {
-    let addresses = format!("addresses = ['{}/24', '{TARGET_IPV6}/64']", TARGET.ip());
-    let text = DEFAULT_CONFIG.replace(&format!("address = \"{}\"", TARGET.ip()), &addresses);
-    let text = text.replace("\"0.0.0.0:80\"", "'0.0.0.0:80', '[::]:80'");
+    let text = DEFAULT_CONFIG
+        .with_addresses(&format!("'{}/24', '{TARGET_IPV6}/64'", TARGET.ip()))
+        .with_item("service.0.listen.1", "[::]:80");
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
@@ -97,7 +98,7 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
 fn a_vip_works_beside_another_interface_in_its_subnet_under_both_filters(
     sandbox: Sandbox,
 ) -> Outcome {
-    let text = DEFAULT_CONFIG.replace("interface = \"eth1\"", "interface = 'eth2'");
+    let text = DEFAULT_CONFIG.with("vip.0.interface", "eth2");
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()

@@ -5,11 +5,12 @@ use std::net::{TcpListener, TcpStream};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
+use crate::support::reload::change;
 use crate::support::reload::tell;
-use crate::support::reload::{change, with};
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
@@ -26,9 +27,10 @@ pub(super) const TESTS: &[Test] = &[
 
 /// The gateways are reached only through the VIP's subnets.
 fn config() -> String {
-    let vip = "addresses = ['192.168.56.69', '203.0.113.10/29', '2001:db8:1::10/64']\n\
-               routes = [{ to = '198.51.100.0/24', via = '203.0.113.9' }, { to = 'default', via = '2001:db8:1::1' }]";
-    with(DEFAULT_CONFIG, "address = \"192.168.56.69\"", vip)
+    let routes = "routes = [{ to = '198.51.100.0/24', via = '203.0.113.9' }, { to = 'default', via = '2001:db8:1::1' }]";
+    DEFAULT_CONFIG
+        .with_addresses("'192.168.56.69', '203.0.113.10/29', '2001:db8:1::10/64'")
+        .with_options("vip.0", routes)
 }
 
 /// Waits until a node's kernel sends packets to 198.51.100.7, 198.51.101.7 and `2001:db8:2::7` to a
@@ -68,11 +70,10 @@ fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -
 }
 
 fn a_node_with_a_share_has_the_default_route_for_packets_from_the_vip(sandbox: Sandbox) -> Outcome {
-    let text = with(
-        &config(),
-        "routes = [",
-        "active = 'all'\nroutes = [{ to = 'default', via = '203.0.113.9' }, ",
-    );
+    let route = toml("{ to = 'default', via = '203.0.113.9' }");
+    let text = config()
+        .with_options("vip.0", "active = 'all'")
+        .with_item("vip.0.routes.0", route);
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .start()?;
@@ -109,12 +110,12 @@ fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
     let Scene { lab, .. } =
         &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config())))?;
     let ha1 = lab.node("ha1")?;
-    change(ha1, &with(&config(), "198.51.100.0", "198.51.101.0"))?;
+    change(ha1, &config().with("vip.0.routes.0.to", "198.51.101.0/24"))?;
     await_routes(lab, ha1, [false, true, true])?;
     std::fs::write(ha1.config(), config())?;
     ha1.command().arg("upgrade").succeed()?;
     await_routes(lab, ha1, [true, false, true])?;
-    change(ha1, &with(&config(), "203.0.113.9", "203.0.113.99"))?;
+    change(ha1, &config().with("vip.0.routes.0.via", "203.0.113.99"))?;
     await_problem(
         lab,
         "ha1",

@@ -9,6 +9,7 @@ use std::{env, fs};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
 use crate::support::active_cluster::Cluster;
+use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
@@ -194,7 +195,7 @@ fn kernel_forwarding_has_the_listed_rules(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_shared_port_has_the_listed_rules(sandbox: Sandbox) -> Outcome {
-    let text = DEFAULT_CONFIG.replace("0.0.0.0:80\"]", "0.0.0.0:80\"]\nshare_port = true");
+    let text = DEFAULT_CONFIG.with_options("service.0", "share_port = true");
     one_node(sandbox, ConfigSource::Text(text), "shared-port")
 }
 

@@ -7,6 +7,7 @@ use std::process::Command;
 
 use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
@@ -42,11 +43,8 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     })?;
     let file = |weight: u16| {
         DEFAULT_CONFIG
-            .replace(
-                "name = \"web1\"",
-                &format!("name = \"web1\"\nweight = {weight}"),
-            )
-            .replace("\"0.0.0.0:80\"", "\"0.0.0.0:80\", \"0.0.0.0:8082\"")
+            .with_options("service.0.backend.0", &format!("weight = {weight}"))
+            .with_item("service.0.listen.1", "0.0.0.0:8082")
     };
     let write_all = |weight| {
         nodes
@@ -156,10 +154,7 @@ fn a_node_that_never_appeared_or_has_stopped_prevents_it(sandbox: Sandbox) -> Ou
 }
 
 fn with_ha3(address: &str) -> String {
-    DEFAULT_CONFIG.replace(
-        "[cluster.nodes]\n",
-        &format!("[cluster.nodes]\nha3 = '{address}'\n"),
-    )
+    DEFAULT_CONFIG.with_options("cluster.nodes", &format!("ha3 = '{address}'"))
 }
 
 fn assert_dead_ha3_prevents_it(ha1: &Node) -> Outcome {

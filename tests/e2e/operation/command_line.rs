@@ -9,6 +9,7 @@ use chinthe_lab::Sandbox;
 use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG};
@@ -177,13 +178,21 @@ fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outco
     for (text, is_valid) in [
         (DEFAULT_CONFIG.to_owned(), true),
         (chinthe_config::example(), true),
-        (DEFAULT_CONFIG.replace("balance =", "balanse ="), false),
-        (DEFAULT_CONFIG.replace("roundrobin", "round"), false),
-        (DEFAULT_CONFIG.replace("ha1 = 101", "ha1 = 300"), false),
-        (DEFAULT_CONFIG.replace("\"100ms\"", "\"100\""), false),
-        (DEFAULT_CONFIG.replace("interface = \"eth1\"", ""), false),
         (
-            DEFAULT_CONFIG.replace("interface = \"eth1\"", "announce = \"route\""),
+            DEFAULT_CONFIG.renamed("service.0.balance", "balanse"),
+            false,
+        ),
+        (DEFAULT_CONFIG.with("service.0.balance", "round"), false),
+        (DEFAULT_CONFIG.with("vip.0.priority.ha1", 300), false),
+        (
+            DEFAULT_CONFIG.with("vip.0.advertisement_interval", "100"),
+            false,
+        ),
+        (DEFAULT_CONFIG.without("vip.0.interface"), false),
+        (
+            DEFAULT_CONFIG
+                .without("vip.0.interface")
+                .with_options("vip.0", "announce = 'route'"),
             true,
         ),
     ] {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
 use crate::election::wall_clock;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -70,12 +71,8 @@ fn assert_finds(lab: &Lab, status: i32, level: &str, words: &str) -> Outcome {
     Ok(())
 }
 
-fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
-    assert!(DEFAULT_CONFIG.contains(from), "{from}");
-    Ok(fs::write(
-        lab.node("ha1")?.config(),
-        DEFAULT_CONFIG.replace(from, to),
-    )?)
+fn rewrite(lab: &Lab, text: String) -> Outcome {
+    Ok(fs::write(lab.node("ha1")?.config(), text)?)
 }
 
 /// Starts ha2 and waits until it holds the VIP.
@@ -135,11 +132,8 @@ fn a_host_without_mistakes_has_no_errors_before_and_after_the_start(sandbox: San
 
 fn a_wrong_interface_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
-    rewrite(
-        &lab,
-        "address = \"192.168.56.69\"\ninterface = \"eth1\"",
-        "address = \"fd56::69\"\ninterface = \"eth7\"",
-    )?;
+    let text = DEFAULT_CONFIG.with("vip.0.address", "fd56::69");
+    rewrite(&lab, text.with("vip.0.interface", "eth7"))?;
     let (_, text) = doctor(lab.node("ha1")?)?;
     assert!(!text.contains("IPv6 is off"), "{text}");
     assert_finds(&lab, 1, "error", "this host has no interface `eth7`")
@@ -164,11 +158,8 @@ fn a_published_port_in_local_ports_is_named_by_doctor(sandbox: Sandbox) -> Outco
         return Ok(());
     }
     let lab = prepare(sandbox)?;
-    rewrite(
-        &lab,
-        "[[vip]]\n",
-        "[[vip]]\nlocal_ports = [443, 444, 445]\n",
-    )?;
+    let text = DEFAULT_CONFIG.with_options("vip.0", "local_ports = [443, 444, 445]");
+    rewrite(&lab, text)?;
     let ha1 = lab.node("ha1")?;
     host::prepare(ha1)?;
     // Docker's rules for one port, and a rule of nft(8) for another.
@@ -244,13 +235,16 @@ fn a_typo_and_a_missing_priority_are_named_by_check(sandbox: Sandbox) -> Outcome
     let lab = prepare(sandbox)?;
     let ha1 = lab.node("ha1")?;
     let file = ha1.config().to_str().ok_or("the path is text")?;
-    rewrite(&lab, "interface = \"eth1\"", "interfaces = \"eth1\"")?;
+    rewrite(
+        &lab,
+        DEFAULT_CONFIG.renamed("vip.0.interface", "interfaces"),
+    )?;
     let (status, text) = run(ha1, &["check", file])?;
     assert!(
         status == Some(1) && text.contains("did you mean `interface`"),
         "{text}"
     );
-    rewrite(&lab, "priority = { ha1 = 101, ha2 = 100 }\n", "")?;
+    rewrite(&lab, DEFAULT_CONFIG.without("vip.0.priority"))?;
     let (status, text) = run(ha1, &["check", file])?;
     assert!(
         status == Some(0) && text.contains("has no `priority`"),
@@ -261,11 +255,7 @@ fn a_typo_and_a_missing_priority_are_named_by_check(sandbox: Sandbox) -> Outcome
 
 fn a_vip_of_another_subnet_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
-    rewrite(
-        &lab,
-        "address = \"192.168.56.69\"",
-        "address = \"192.168.57.69\"",
-    )?;
+    rewrite(&lab, DEFAULT_CONFIG.with("vip.0.address", "192.168.57.69"))?;
     assert_finds(
         &lab,
         0,
@@ -318,7 +308,10 @@ fn a_closed_port_is_named_by_doctor_with_a_command_that_opens_it(sandbox: Sandbo
     let lab = prepare(sandbox)?;
     let ha1 = lab.node("ha1")?;
     host::prepare(ha1)?;
-    rewrite(&lab, "0.0.0.0:80", "0.0.0.0:81")?;
+    rewrite(
+        &lab,
+        DEFAULT_CONFIG.with("service.0.listen.0", "0.0.0.0:81"),
+    )?;
     assert_finds(
         &lab,
         1,
@@ -379,10 +372,9 @@ fn two_nodes_with_one_name_are_named_by_doctor(sandbox: Sandbox) -> Outcome {
     // A copy of ha1 that was given another address.
     fs::write(
         ha2.config(),
-        DEFAULT_CONFIG.replace(
-            "ha1 = \"192.168.56.21\"\nha2 =",
-            "ha2 = \"192.168.56.21\"\nha1 =",
-        ),
+        DEFAULT_CONFIG
+            .with("cluster.nodes.ha1", "192.168.56.22")
+            .with("cluster.nodes.ha2", "192.168.56.21"),
     )?;
     ha2.start_with(|command| {
         command

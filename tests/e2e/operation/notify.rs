@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::drop_packets;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
@@ -33,10 +34,9 @@ fn file(node: &Node, name: &str) -> PathBuf {
 /// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to
 /// the file `calls`.
 fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scene, Box<dyn Error>> {
-    let text = DEFAULT_CONFIG.replace(
-        "track =",
-        &format!("notify = ['/bin/sh', '/run/chinthe/script']\n{options}\ntrack ="),
-    );
+    let text = DEFAULT_CONFIG
+        .with_options("vip.0", "notify = ['/bin/sh', '/run/chinthe/script']")
+        .with_options("vip.0", options);
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
@@ -160,7 +160,7 @@ fn a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next(sandbox: S
     let ha2 = scene.node("ha2")?;
     fs::write(
         ha2.config(),
-        fs::read_to_string(ha2.config())?.replace("'1h'", "'200ms'"),
+        fs::read_to_string(ha2.config())?.with("vip.0.notify_timeout", "200ms"),
     )?;
     ha2.command().arg("reload").succeed()?;
     fs::copy(ha2.config(), scene.node("ha1")?.config())?;

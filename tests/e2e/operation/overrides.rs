@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::sniffer::Sniffer;
@@ -166,8 +167,7 @@ fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) 
 }
 
 fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcome {
-    let config = DEFAULT_CONFIG.replace("interval = \"2s\"", "interval = \"200ms\"");
-    assert_ne!(config, DEFAULT_CONFIG);
+    let config = DEFAULT_CONFIG.with("service.0.check.interval", "200ms");
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha2 = scene.node("ha2")?;
     let address = scene.lab.machine("ha2")?.address();
@@ -218,7 +218,7 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
 
 fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     // The interval is so long that only an immediate check is in time.
-    let config = DEFAULT_CONFIG.replace("interval = \"2s\"", "interval = \"10m\"");
+    let config = DEFAULT_CONFIG.with("service.0.check.interval", "10m");
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
@@ -338,8 +338,8 @@ fn with_token(sandbox: Sandbox, mode: u32) -> Result<Lab, Box<dyn Error>> {
     let path = ha1.config().with_extension("token");
     fs::write(&path, format!("{TOKEN}\n"))?;
     fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
-    let admin = format!("[admin]\ntoken_file = \"{}\"\n\n[[vip]]", path.display());
-    fs::write(ha1.config(), DEFAULT_CONFIG.replacen("[[vip]]", &admin, 1))?;
+    let admin = format!("[admin]\ntoken_file = \"{}\"\n", path.display());
+    fs::write(ha1.config(), format!("{DEFAULT_CONFIG}{admin}"))?;
     ha1.start()?;
     Ok(lab)
 }

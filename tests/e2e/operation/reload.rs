@@ -8,10 +8,11 @@ use std::time::Instant;
 
 use chinthe_lab::{ClientPlan, ConfigSource, LabError, Node, Sandbox, TARGET};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term, with};
+use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term};
 use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
@@ -41,7 +42,7 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
-    let other = with(&original, "name = \"web1\"", "name = \"web1\"\nweight = 2");
+    let other = original.with_options("service.0.backend.0", "weight = 2");
     let began = Instant::now();
     let first_term = term(ha1)?;
     let descriptors = || ha1.metric("process_open_fds");
@@ -97,7 +98,7 @@ fn a_new_priority_moves_the_vip_when_both_nodes_have_the_file(sandbox: Sandbox) 
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let original = file(ha1)?;
-    let lower = with(&original, "ha1 = 101", "ha1 = 90");
+    let lower = original.with("vip.0.priority.ha1", 90);
     let before = digest(ha1)?;
     let reload_ha2 = |text: &str| {
         change(ha2, text)
@@ -173,7 +174,7 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     let [web1, web2] = answers(&scene, Instant::now(), 50)?;
     assert!(web1.abs_diff(web2) <= 2, "{web1} and {web2}");
 
-    let heavy = with(&original, "name = \"web1\"", "name = \"web1\"\nweight = 3");
+    let heavy = original.with_options("service.0.backend.0", "weight = 3");
     change(ha1, &heavy)?;
     let [web1, web2] = answers(&scene, Instant::now(), 80)?;
     assert!(web1.abs_diff(3 * web2) <= 6, "{web1} and {web2}");
@@ -181,10 +182,10 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     // The two backends swap their addresses, so their health is checked again.
     let one = scene.lab.machine("web1")?.address();
     let two = scene.lab.machine("web2")?.address();
-    let swapped = with(&original, &format!("{one}:80"), "SWAPPED");
-    let swapped = with(&swapped, &format!("{two}:80"), &format!("{one}:80"));
-    let swapped = with(&swapped, "SWAPPED", &format!("{two}:80"));
-    let third = with(&swapped, "name = \"web1\"", "name = \"web1\"\nweight = 0");
+    let third = original
+        .with("service.0.backend.0.address", format!("{two}:80"))
+        .with("service.0.backend.1.address", format!("{one}:80"))
+        .with_options("service.0.backend.0", "weight = 0");
     change(ha1, &original)?;
     answers(&scene, began, 50)?;
     let said = change(ha1, &third)?;
@@ -262,7 +263,7 @@ fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Ou
     let first_term = term(ha1)?;
     fs::write(
         ha1.config(),
-        with(&original, "name = \"web1\"", "nam = \"web1\""),
+        original.renamed("service.0.backend.0.name", "nam"),
     )?;
     // Without a readable configuration the command uses the default socket.
     let socket = node_socket(&original);
@@ -329,7 +330,10 @@ fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
     // The permitted change in the same file isn't applied either.
     fs::write(
         ha1.config(),
-        with(&with(&original, "ha1 = 101", "ha1 = 90"), "ha1 =", "ha7 ="),
+        original
+            .with("vip.0.priority.ha1", 90)
+            .renamed("vip.0.priority.ha1", "ha7")
+            .renamed("cluster.nodes.ha1", "ha7"),
     )?;
     let (status, said) = reload(ha1)?;
     assert_eq!(status, Some(1), "{said}");
@@ -357,7 +361,7 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
             .is_ok_and(|backend| backend["admin"] == admin && backend["health"] == health)
     };
     // Health checks start again, except for a backend in maintenance.
-    change(ha1, &with(&original, "fall = 3", "fall = 4"))?;
+    change(ha1, &original.with("service.0.check.fall", 4))?;
     assert!(
         is("web1", "drain", "up") && is("web2", "maint", "unknown"),
         "{:?}",
@@ -386,11 +390,8 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbox) -> Outcome {
-    let config = with(
-        DEFAULT_CONFIG,
-        "[[vip]]",
-        "[[check]]\nname = \"old\"\ncommand = [\"true\"]\ninterval = \"50ms\"\n\n[[vip]]",
-    );
+    let config =
+        format!("{DEFAULT_CONFIG}[[check]]\nname = 'old'\ncommand = ['true']\ninterval = '50ms'\n");
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
@@ -399,16 +400,13 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
     scene.lab.wait_for("the old check", WAIT_TIMEOUT, || {
         up("old").is_ok_and(|up| up == Some(1.0))
     })?;
-    let other = with(
-        &original,
-        "name = \"old\"\ncommand = [\"true\"]",
-        "name = \"new\"\ncommand = ['test', '-e', '/run/chinthe/well']",
-    );
-    let other = with(
-        &other,
-        "track = [",
-        "track = [{ check = \"new\", weight = -10 }, ",
-    );
+    let other = original
+        .with("check.0.name", "new")
+        .with(
+            "check.0.command",
+            toml("['test', '-e', '/run/chinthe/well']"),
+        )
+        .with_item("vip.0.track.0", toml("{ check = 'new', weight = -10 }"));
     let said = change(ha1, &other)?;
     assert!(
         said.starts_with("reloaded: check new added, check old removed, vi_1: track (config "),
@@ -450,11 +448,11 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     // If the node itself refuses its file, the other nodes don't reload.
     fs::write(
         ha2.config(),
-        with(&original, "192.168.56.69", "192.168.56.70"),
+        original.with("vip.0.address", "192.168.56.70"),
     )?;
     assert_eq!(cluster(ha2)?.0, Some(1));
 
-    let other = with(&original, "name = \"web1\"", "name = \"web1\"\nweight = 2");
+    let other = original.with_options("service.0.backend.0", "weight = 2");
     fs::write(ha1.config(), &other)?;
     fs::write(ha2.config(), &other)?;
     let (status, said) = cluster(ha1)?;
@@ -524,7 +522,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         "[[service]]\nname = \"second\"\nlisten = [\"0.0.0.0:8080\"]\n\n\
          [[service.backend]]\nname = \"web1\"\naddress = \"{web1}:80\"\n\n"
     );
-    let both = with(&original, "[[service]]", &format!("{second}[[service]]"));
+    let both = original.with_text("[[service]]", &format!("{second}[[service]]"));
     let said = change(ha1, &both)?;
     assert!(
         said.starts_with("reloaded: service second added (config "),
@@ -545,7 +543,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         ha1.log_text()
     );
 
-    let elsewhere = with(&both, "0.0.0.0:8080", "0.0.0.0:8081");
+    let elsewhere = both.with("service.0.listen.0", "0.0.0.0:8081");
     let said = change(ha1, &elsewhere)?;
     assert!(
         said.starts_with("reloaded: second: listen (config "),
@@ -560,11 +558,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
             ask(8080).is_err()
         })?;
 
-    let disabled = with(
-        &elsewhere,
-        "name = \"second\"",
-        "name = \"second\"\nenabled = false",
-    );
+    let disabled = elsewhere.with_options("service.0", "enabled = false");
     let said = change(ha1, &disabled)?;
     assert!(
         said.starts_with("reloaded: second: enabled (config "),
@@ -595,7 +589,10 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         .machine("ha1")?
         .namespace()
         .within(|| std::net::TcpListener::bind(("0.0.0.0", 8082)))?;
-    fs::write(ha1.config(), with(&both, "0.0.0.0:8080", "0.0.0.0:8082"))?;
+    fs::write(
+        ha1.config(),
+        both.with("service.0.listen.0", "0.0.0.0:8082"),
+    )?;
     let (status, said) = reload(ha1)?;
     assert_eq!(status, Some(1), "{said}");
     assert!(

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::reload::{answers, change, file, ready, reload, term, with};
+use crate::support::reload::{answers, change, file, ready, reload, term};
 use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[
@@ -28,7 +29,7 @@ pub(crate) fn with_second_vip(config: &str) -> String {
     let vip = format!(
         "name = 'vi_2'\naddresses = ['{SECOND}']\ninterface = 'eth1'\npriority = {{ ha1 = 200 }}"
     );
-    with(config, "[[vip]]\n", &format!("[[vip]]\n{vip}\n[[vip]]\n"))
+    config.with_text("[[vip]]\n", &format!("[[vip]]\n{vip}\n[[vip]]\n"))
 }
 
 /// Memory and descriptors of the daemon. The number of its pipes depends on the load, so they don't
@@ -64,8 +65,8 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     // A hundred reloads can take longer than the default timeouts, which would end the idle sessions.
-    let timeouts = "name = \"sessions\"\ntimeout = { client = '10m', server = '10m' }";
-    let original = file(ha1)?.replace("name = \"sessions\"", timeouts);
+    let timeouts = "timeout = { client = '10m', server = '10m' }";
+    let original = file(ha1)?.with_options("service.1", timeouts);
     change(ha1, &original)?;
     change(ha2, &original)?;
     let service = "[[service]]\nname = 'more'\nlisten = ['*:81']\n[[service.backend]]\nname = 'web1'\naddress = '192.168.56.11:80'\n";
@@ -147,18 +148,16 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
     scene
         .lab
         .wait_for("the first address", WAIT_TIMEOUT, || has(SECOND))?;
-    let config = with(
-        &config,
-        &format!("'{SECOND}']"),
-        &format!("'{THIRD}']\nadvertisement_interval = '90ms'"),
-    );
+    let config = config
+        .with("vip.0.addresses.0", THIRD.to_string())
+        .with_options("vip.0", "advertisement_interval = '90ms'");
     change(ha1, &config)?;
     scene
         .lab
         .wait_for("the other address", WAIT_TIMEOUT, || has(THIRD))?;
     assert!(!has(SECOND));
 
-    let config = with(&config, "'eth1'", "'eth2'");
+    let config = config.with("vip.0.interface", "eth2");
     fs::write(ha1.config(), &config)?;
     let (status, output) = reload(ha1)?;
     assert!(
@@ -202,12 +201,9 @@ fn an_address_changes_its_vip_after_its_old_holder_has_reloaded(sandbox: Sandbox
         has(ha1, SECOND) && has(ha2, THIRD)
     })?;
 
-    let after = with(&before, &format!(", '{THIRD}']"), "]");
-    let after = with(
-        &after,
-        &format!("'{SECOND}']"),
-        &format!("'{SECOND}', '{THIRD}']"),
-    );
+    let after = before
+        .without("vip.2.addresses.1")
+        .with_item("vip.0.addresses.1", THIRD.to_string());
     change(ha1, &after)?;
     await_problem(
         lab,

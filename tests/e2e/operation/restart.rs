@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, LabError, Sandbox};
 use rustix::process::{Signal, kill_process, test_kill_process};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip};
@@ -210,8 +211,7 @@ fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(
     sandbox: Sandbox,
 ) -> Outcome {
     // By default the node waits for its open connections.
-    let config =
-        scene::DEFAULT_CONFIG.replace("[[service]]\n", "[[service]]\ndrain_timeout = \"0s\"\n");
+    let config = scene::DEFAULT_CONFIG.with_options("service.0", "drain_timeout = '0s'");
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
     let ha1 = scene.node("ha1")?;
     let _idle = scene

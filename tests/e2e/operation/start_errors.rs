@@ -11,6 +11,7 @@ use std::process::Command;
 use chinthe_lab::{Lab, Sandbox};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, has_vip};
@@ -87,12 +88,8 @@ fn ended(lab: &Lab) -> Result<usize, chinthe_lab::LabError> {
 }
 
 /// Changes the configuration of ha1.
-fn rewrite(lab: &Lab, from: &str, to: &str) -> Outcome {
-    assert!(DEFAULT_CONFIG.contains(from), "{from}");
-    Ok(fs::write(
-        lab.node("ha1")?.config(),
-        DEFAULT_CONFIG.replace(from, to),
-    )?)
+fn rewrite(lab: &Lab, text: String) -> Outcome {
+    Ok(fs::write(lab.node("ha1")?.config(), text)?)
 }
 
 fn a_file_that_is_not_there(sandbox: Sandbox) -> Outcome {
@@ -103,7 +100,10 @@ fn a_file_that_is_not_there(sandbox: Sandbox) -> Outcome {
 
 fn an_unknown_key(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    rewrite(&lab, "interface = \"eth1\"", "interfaces = \"eth1\"")?;
+    rewrite(
+        &lab,
+        DEFAULT_CONFIG.renamed("vip.0.interface", "interfaces"),
+    )?;
     assert_refused(
         &lab,
         FILE,
@@ -114,7 +114,10 @@ fn an_unknown_key(sandbox: Sandbox) -> Outcome {
 
 fn a_duplicate_name(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    rewrite(&lab, "name = \"web2\"", "name = \"web1\"")?;
+    rewrite(
+        &lab,
+        DEFAULT_CONFIG.with("service.0.backend.1.name", "web1"),
+    )?;
     assert_refused(&lab, FILE, &["web1"], |_| {})
 }
 
@@ -157,12 +160,11 @@ fn a_secret_that_is_not_there_or_others_can_read_or_is_short(sandbox: Sandbox) -
 
 fn a_missing_interface(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    rewrite(&lab, "interface = \"eth1\"", "interface = \"eth7\"")?;
+    rewrite(&lab, DEFAULT_CONFIG.with("vip.0.interface", "eth7"))?;
     assert_refused(&lab, HOST, &["`eth7`", "ip link"], |_| {})?;
     rewrite(
         &lab,
-        "interface = \"eth1\"",
-        "interface = { ha2 = \"eth1\" }",
+        DEFAULT_CONFIG.with("vip.0.interface", toml("{ ha2 = 'eth1' }")),
     )?;
     assert_refused(
         &lab,
@@ -174,7 +176,10 @@ fn a_missing_interface(sandbox: Sandbox) -> Outcome {
 
 fn an_address_of_another_machine(sandbox: Sandbox) -> Outcome {
     let lab = start(sandbox)?;
-    rewrite(&lab, "ha1 = \"192.168.56.21\"", "ha1 = \"192.168.56.99\"")?;
+    rewrite(
+        &lab,
+        DEFAULT_CONFIG.with("cluster.nodes.ha1", "192.168.56.99"),
+    )?;
     assert_refused(
         &lab,
         HOST,

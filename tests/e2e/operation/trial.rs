@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_problem, problems};
 use crate::support::program::Program;
-use crate::support::reload::{answers, digest, ready, reload, with};
+use crate::support::reload::{answers, digest, ready, reload};
 use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
@@ -20,7 +21,11 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_trial_of_1000_silent_backends_takes_two_timeouts).heavy(),
 ];
 
-const TCP_CHECK: &str = "type = \"tcp\"";
+/// Turns the health check of a file into an HTTP check with these further options.
+fn with_http_check(file: &str, options: &str) -> String {
+    file.with("service.0.check.type", "http")
+        .with_options("service.0.check", options)
+}
 
 /// Gives all nodes the file, and reloads the cluster from the backup.
 fn reload_all(lab: &Lab, file: &str, status: i32) -> Result<String, Box<dyn Error>> {
@@ -44,11 +49,7 @@ fn doctor_with_errors(node: &Node) -> Result<String, Box<dyn Error>> {
 
 /// The default file, in which the VIP needs this shell command to succeed.
 fn with_required_check(script: &str) -> String {
-    let file = with(
-        DEFAULT_CONFIG,
-        "track = [",
-        "track = [{ check = 'new', weight = 0 }, ",
-    );
+    let file = DEFAULT_CONFIG.with_item("vip.0.track.0", toml("{ check = 'new', weight = 0 }"));
     format!("{file}[[check]]\nname = 'new'\ncommand = ['sh', '-c', '{script}']\n")
 }
 
@@ -71,7 +72,7 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
     let ha1 = scene.node("ha1")?;
     let began = Instant::now();
     let before = digest(ha1)?;
-    let wrong_check = with(DEFAULT_CONFIG, TCP_CHECK, "type = 'http', status = '204'");
+    let wrong_check = with_http_check(DEFAULT_CONFIG, "status = '204'");
     for node in lab.nodes() {
         node.machine()
             .command("ip")
@@ -79,26 +80,32 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
             .succeed()?;
     }
     for (file, reason) in [
-        (with(DEFAULT_CONFIG, "eth1", "unused"), "`unused` is down"),
+        (
+            DEFAULT_CONFIG.with("vip.0.interface", "unused"),
+            "`unused` is down",
+        ),
         (
             with_required_check("echo broken; exit 7"),
             "exit status 7, output: broken",
         ),
         (
-            with(DEFAULT_CONFIG, "192.168.56.69", "192.168.56.11"),
+            DEFAULT_CONFIG.with("vip.0.address", "192.168.56.11"),
             "outside the cluster",
         ),
         (
-            with(DEFAULT_CONFIG, "0.0.0.0:80", "[::]:80"),
+            DEFAULT_CONFIG.with("service.0.listen.0", "[::]:80"),
             "listens at no address of `vi_1`",
         ),
         (
-            with(DEFAULT_CONFIG, ":80\"\n", ":81\"\n"),
+            DEFAULT_CONFIG
+                .with("service.0.backend.0.address", "192.168.56.11:81")
+                .with("service.0.backend.1.address", "192.168.56.12:81"),
             "(192.168.56.11:81): refused",
         ),
         (
-            with(&wrong_check, "\"myweb\"\nlisten", "'renamed'\nlisten")
-                .replace("service = \"myweb\"", "service = 'renamed'"),
+            wrong_check
+                .with("service.0.name", "renamed")
+                .with("vip.0.track.0.service", "renamed"),
             "`renamed`",
         ),
         (wrong_check, "HTTP status 200"),
@@ -154,8 +161,9 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
         "no backend of `db`",
     );
     fs::remove_dir(marker)?;
+    let wrong_port = DEFAULT_CONFIG.with("service.0.backend.0.address", "192.168.56.11:81");
     assert_has(
-        &reload_all(lab, &with(DEFAULT_CONFIG, "11:80", "11:81"), 0)?,
+        &reload_all(lab, &wrong_port, 0)?,
         "some backends of `myweb` fail",
     );
     assert_has(
@@ -181,16 +189,14 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     scene.await_holder("ha2", WAIT_TIMEOUT)?;
 
     ha2.command().args(["maint", "myweb/web1"]).succeed()?;
+    let renamed = DEFAULT_CONFIG.with("service.0.backend.0.name", "first");
     assert_has(
-        &reload_all(lab, &with(DEFAULT_CONFIG, "\"web1\"", "\"first\""), 0)?,
+        &reload_all(lab, &renamed, 0)?,
         "gets clients again under its new name `myweb/first`",
     );
 
-    let (without_backends, _) = DEFAULT_CONFIG
-        .split_once("[[service.backend]]")
-        .ok_or("no backend")?;
     assert_has(
-        &reload_all(lab, without_backends, 0)?,
+        &reload_all(lab, &DEFAULT_CONFIG.without("service.0.backend"), 0)?,
         "removes the last usable backend",
     );
     Ok(())
@@ -203,7 +209,7 @@ fn reload_doctor_and_status_agree_about_a_port_of_another_program(sandbox: Sandb
     for (address, file) in [
         (
             "0.0.0.0:443",
-            with(DEFAULT_CONFIG, "listen = [", "listen = ['0.0.0.0:443', "),
+            DEFAULT_CONFIG.with_item("service.0.listen.0", "0.0.0.0:443"),
         ),
         (
             "127.0.0.1:7799",
@@ -241,9 +247,9 @@ fn the_trial_of_1000_silent_backends_takes_two_timeouts(sandbox: Sandbox) -> Out
         .machine("web1")?
         .namespace()
         .within(|| TcpListener::bind("0.0.0.0:81"))?;
-    let check = format!("type = 'http', port = 81, timeout = '{TIMEOUT:?}'");
+    let silent = with_http_check(&file, &format!("port = 81\ntimeout = '{TIMEOUT:?}'"));
     let began = Instant::now();
-    let errors = reload_all(&lab, &with(&file, TCP_CHECK, &check), 1)?;
+    let errors = reload_all(&lab, &silent, 1)?;
     let duration = began.elapsed();
     println!("the trial took {duration:?}");
     assert_has(&errors, "on `ha1`, `ha2`: no backend of `myweb`");

@@ -12,12 +12,13 @@ use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, Sessions, TARGET};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::operation::reload_vips::with_second_vip;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
-use crate::support::reload::{answers, change, digest, file, ready, term, with};
+use crate::support::reload::{answers, change, digest, file, ready, term};
 use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
@@ -160,11 +161,7 @@ fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outco
     let ha1 = scene.node("ha1")?;
     change(
         ha1,
-        &with(
-            &file(ha1)?,
-            "\"0.0.0.0:80\"",
-            "'0.0.0.0:80', '0.0.0.0:20000-20799'",
-        ),
+        &file(ha1)?.with_item("service.0.listen.1", "0.0.0.0:20000-20799"),
     )?;
     upgrade(ha1)?;
     ha1.machine()
@@ -175,11 +172,9 @@ fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outco
 
 fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     // Both nodes are needed for a majority.
-    let config = with(
-        DEFAULT_CONFIG,
-        "[cluster.nodes]\n",
-        "quorum = 'majority'\n[cluster.nodes]\nha3 = '192.168.56.23'\n",
-    );
+    let config = DEFAULT_CONFIG
+        .with_options("cluster", "quorum = 'majority'")
+        .with_options("cluster.nodes", "ha3 = '192.168.56.23'");
     let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(config))?;
     for node in scene.lab.nodes() {
         upgrade(node)?;
@@ -211,11 +206,7 @@ fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(
 }
 
 fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: Sandbox) -> Outcome {
-    let config = with(
-        DEFAULT_CONFIG,
-        "interval = \"2s\", fall = 3",
-        "interval = \"2s\", fall = 100",
-    );
+    let config = DEFAULT_CONFIG.with("service.0.check.fall", 100);
     let udp = "[[service]]\nname = 'dns'\nprotocol = 'udp'\nlisten = ['*:53']\ncheck = { type = 'none' }\n\
                [[service.backend]]\nname = 'local'\naddress = '127.0.0.1:5353'\n";
     let (scene, _, term) = start(sandbox, 1, ConfigSource::Text(config + udp))?;
@@ -247,11 +238,9 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     assert!(reaches_admin());
     answers(&scene, Instant::now(), 50)?;
 
-    let other = with(
-        &with(&original, "56.21", "56.31"),
-        "[cluster]\nname = \"myweb\"",
-        "[cluster]\nname = 'other'",
-    );
+    let other = original
+        .with_text("56.21", "56.31")
+        .with("cluster.name", "other");
     change(
         ha1,
         &format!("{other}[proxy]\nworkers = 1\nbacklog = 500\n"),
@@ -280,7 +269,10 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     socket.send_to(b"query", "127.0.0.1:53")?;
     assert_eq!(socket.recv(&mut [0; 16])?, 5);
     assert_untouched(&scene, began, term)?;
-    change(ha1, &with(&file(ha1)?, "0.0.0.0:80", "192.168.56.69:80"))?;
+    change(
+        ha1,
+        &file(ha1)?.with("service.0.listen.0", "192.168.56.69:80"),
+    )?;
     Ok(scene.await_home()?)
 }
 
@@ -361,11 +353,7 @@ fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: S
 
     change(
         ha2,
-        &with(
-            &file(ha2)?,
-            "[[service]]\n",
-            "[[service]]\ndrain_timeout = '2s'\n",
-        ),
+        &file(ha2)?.with_options("service.*", "drain_timeout = '2s'"),
     )?;
     let expiring = scene.lab.sessions(10)?;
     let old = upgrade(ha2)?;
@@ -404,7 +392,7 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     let (scene, ..) = start(sandbox, 1, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
     let ha1 = scene.node("ha1")?;
     // The launcher has to keep the files of a reload, also when it becomes another program.
-    let working = with(&file(ha1)?, "ha1 = 101", "ha1 = 102");
+    let working = file(ha1)?.with("vip.0.priority.ha1", 102);
     change(ha1, &working)?;
     upgrade(ha1)?;
     let before = digest(ha1)?;
@@ -431,7 +419,7 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     for (path, content, reason) in [
         (
             ha1.config(),
-            with(&working, "priority", "priorty"),
+            working.renamed("vip.0.priority", "priorty"),
             "unknown key",
         ),
         (ha1.secret(), "short".to_owned(), "needs at least"),
@@ -442,12 +430,12 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
         ),
         (
             ha1.config(),
-            with(&working, "eth1", "eth7"),
+            working.with("vip.0.interface", "eth7"),
             "no interface `eth7`",
         ),
         (
             ha1.config(),
-            with(&working, "0.0.0.0:80", "0.0.0.0:8081"),
+            working.with("service.0.listen.0", "0.0.0.0:8081"),
             "is in use",
         ),
         (
@@ -466,7 +454,7 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
         fs::write(ha1.secret(), &secret)?;
     }
     // A crash does not apply a valid file either.
-    fs::write(ha1.config(), with(&working, "ha1 = 102", "ha1 = 103"))?;
+    fs::write(ha1.config(), working.with("vip.0.priority.ha1", 103))?;
     crash_and_expect("the files differ")?;
     scene.await_home()?;
     run(ha1, &["reload"])?;
@@ -480,11 +468,7 @@ fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
     let sessions = scene.lab.sessions(5)?;
     change(
         ha1,
-        &with(
-            &file(ha1)?,
-            "[[vip]]\n",
-            "[[vip]]\nadvertisement_interval = '40s'\n",
-        ),
+        &file(ha1)?.with_options("vip.0", "advertisement_interval = '40s'"),
     )?;
     // The fence of a new guard is open for less than this.
     let outlast_fence = || answers(&scene, Instant::now() + Duration::from_secs(2), 1);
@@ -512,7 +496,7 @@ fn the_previous_release_serves_until_all_its_nodes_are_restarted(sandbox: Sandbo
     };
     install(&previous)?;
     // Without probes, only the unreadable messages show that the VIP may have a holder.
-    let text = with(DEFAULT_CONFIG, "[[vip]]\n", "[[vip]]\nprobe = 'none'\n");
+    let text = DEFAULT_CONFIG.with_options("vip.0", "probe = 'none'");
     let cluster = scene::default_cluster(sandbox).program(INSTALLED);
     let scene = Scene::of(cluster.config(ConfigSource::Text(text)))?;
     ready(&scene)?;

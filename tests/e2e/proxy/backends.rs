@@ -9,6 +9,7 @@ use chinthe_lab::{
     Client, ClientPlan, ConfigSource, Exchange, ExchangeFailure, Lab, LabError, Sandbox, TARGET,
 };
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -350,8 +351,9 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
     sandbox: Sandbox,
 ) -> Outcome {
     const CHECK: Duration = Duration::from_millis(300);
-    let slow = "check = { type = \"exec\", command = [\"sleep\", \"0.3\"], ";
-    let config = DEFAULT_CONFIG.replace("check = { type = \"tcp\", ", slow);
+    let config = DEFAULT_CONFIG
+        .with("service.0.check.type", "exec")
+        .with_options("service.0.check", "command = ['sleep', '0.3']");
     let builder = scene::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Text(config.clone()));

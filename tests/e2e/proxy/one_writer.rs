@@ -8,6 +8,7 @@ use std::{fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox, TARGET};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -27,9 +28,7 @@ const PORT: u16 = 5432;
 /// Creates two nodes with the primary on web1 and the backup on web2. Only the backup's server
 /// runs.
 fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
-    let (cluster, _) = DEFAULT_CONFIG
-        .split_once("[[service]]")
-        .ok_or("no service")?;
+    let cluster = DEFAULT_CONFIG.without("service");
     let config = format!(
         "{cluster}[[service]]\nname = 'myweb'\nlisten = ['0.0.0.0:80']\n\
          timeout = {{ client = 'never', server = 'never' }}\n\
@@ -149,11 +148,15 @@ fn an_old_daemon_closes_its_sessions_at_an_address_that_a_reload_removes(
     let lab = create(sandbox, 2)?;
     let ha1 = lab.node("ha1")?;
     serve(lab.machine("web1")?)?;
-    let first = fs::read_to_string(ha1.config())?.replace(".12:5432', backup", ".12:5433', backup");
-    let moved = first.replace(".11:5432", ".12:5432");
+    let first =
+        fs::read_to_string(ha1.config())?.with("service.0.backend.1.address", "192.168.56.12:5433");
+    let moved = first.with("service.0.backend.0.address", "192.168.56.12:5432");
     fs::write(ha1.config(), &first)?;
     ha1.start()?;
-    for (server, next) in [("web1", moved), ("web2", first.replace("myweb", "renamed"))] {
+    for (server, next) in [
+        ("web1", moved),
+        ("web2", first.with_text("myweb", "renamed")),
+    ] {
         let session = await_session(&lab, server)?;
         ha1.command().arg("upgrade").succeed()?;
         fs::write(ha1.config(), next)?;

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET_IPV6};
 
+use crate::support::edit::Edit;
 use crate::support::firewall::save_rules;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
+use crate::support::reload::change;
 use crate::support::reload::tell;
-use crate::support::reload::{change, with};
 use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] =
@@ -105,11 +106,7 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
         return Ok(());
     }
     let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
-    let cluster = with(
-        cluster,
-        "address = \"192.168.56.69\"",
-        &format!("addresses = ['{VIP}', '{TARGET_IPV6}']"),
-    );
+    let cluster = cluster.with_addresses(&format!("'{VIP}', '{TARGET_IPV6}'"));
     let service = |protocol| {
         format!(
             "[[service]]\nname = '{protocol}'\nprotocol = '{protocol}'\nlisten = ['{VIP}:{PORT}', '[::]:{PORT}']\n\

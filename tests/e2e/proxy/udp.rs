@@ -12,10 +12,11 @@ use std::{fs, thread};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
+use crate::support::reload::file;
 use crate::support::reload::tell;
-use crate::support::reload::{file, with};
 use crate::support::scene::{
     self, CHINTHE, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, is_ready, sum,
 };
@@ -115,10 +116,7 @@ fn wait_for_metric(lab: &Lab, family: &str, value: u64) -> Outcome {
 fn replies_to_machines_that_are_off_cost_the_other_clients_nothing(sandbox: Sandbox) -> Outcome {
     let lab = lab(sandbox, "balance = 'first'\ncheck = { type = 'none' }")?;
     let node = lab.node("ha1")?;
-    fs::write(
-        node.config(),
-        with(&file(node)?, "workers = 3", "workers = 1"),
-    )?;
+    fs::write(node.config(), file(node)?.with("proxy.workers", 1))?;
     serve(node, 1)?;
     start(&lab, node)?;
     let machine = lab.machine("client")?;
@@ -226,10 +224,7 @@ fn a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens(
 /// Starts the node with one worker, which then has all sessions, and with both backends.
 fn start_one_worker(lab: &Lab, more: &str) -> Outcome {
     let node = lab.node("ha1")?;
-    fs::write(
-        node.config(),
-        with(&file(node)?, "workers = 3", "workers = 1") + more,
-    )?;
+    fs::write(node.config(), file(node)?.with("proxy.workers", 1) + more)?;
     serve(node, 1)?;
     serve(node, 2)?;
     start(lab, node)
@@ -389,17 +384,16 @@ fn a_refused_reload_of_the_cluster_costs_no_datagram(sandbox: Sandbox) -> Outcom
     serve(node, 1)?;
     serve(node, 2)?;
     // This node's check succeeds, but the other node is missing.
-    let config =
-        fs::read_to_string(node.config())?.replace("seeds = []", "seeds = ['192.168.56.22']");
+    let config = file(node)?.with_item("cluster.seeds.0", "192.168.56.22");
     fs::write(node.config(), &config)?;
     start(&lab, node)?;
     let clients = [client(node, ([127, 0, 0, 1], 53))?];
-    for workers in ["workers = 3", "workers = 2"] {
+    for workers in [3, 2] {
         fs::write(
             node.config(),
             config
-                .replace("0.0.0.0:53", "127.0.0.1:53")
-                .replace("workers = 3", workers),
+                .with("service.0.listen.0", "127.0.0.1:53-54")
+                .with("proxy.workers", workers),
         )?;
         let mut reload = node.command().args(["reload", "--cluster"]).spawn()?;
         while reload.try_wait()?.is_none() {
@@ -419,7 +413,7 @@ fn a_reload_changes_the_protocol_of_a_port(sandbox: Sandbox) -> Outcome {
     let clients = [client(node, ([127, 0, 0, 1], 53))?];
     assert_eq!(exchange(&clients, "x")?, [2]);
     let udp = fs::read_to_string(node.config())?;
-    fs::write(node.config(), udp.replace("\"udp\"", "\"tcp\""))?;
+    fs::write(node.config(), udp.with("service.0.protocol", "tcp"))?;
     // Without a backend that accepts TCP, the reload would be refused.
     let _backend = node
         .machine()

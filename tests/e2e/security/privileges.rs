@@ -10,6 +10,7 @@ use chinthe_lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
@@ -209,7 +210,7 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
     let ha1 = scene.node("ha1")?;
     fs::write(
         ha1.config(),
-        DEFAULT_CONFIG.replace("0.0.0.0:80\"", "0.0.0.0:80\", \"0.0.0.0:81\""),
+        DEFAULT_CONFIG.with_item("service.0.listen.1", "0.0.0.0:81"),
     )?;
     fs::set_permissions(
         ha1.config(),

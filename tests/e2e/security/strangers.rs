@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
 use chinthe_wire::secret_id;
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
     self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum,
@@ -161,10 +162,7 @@ fn a_node_with_a_wrong_secret_changes_nothing(sandbox: Sandbox) -> Outcome {
 fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
     let scene = start_with_a_third(sandbox)?;
     let ha3 = scene.node("ha3")?;
-    fs::write(
-        ha3.config(),
-        DEFAULT_CONFIG.replace("name = \"myweb\"\nseeds", "name = \"yourweb\"\nseeds"),
-    )?;
+    fs::write(ha3.config(), DEFAULT_CONFIG.with("cluster.name", "yourweb"))?;
     assert_refused(&scene, "cluster", 20.0, || Ok(ha3.start()?))
 }
 
@@ -192,10 +190,7 @@ fn of_two_nodes_without_communication_one_takes_an_ipv6_vip(sandbox: Sandbox) ->
 /// Two nodes with different secrets start together, again and again. They only notice each other's
 /// ARP or ND packets.
 fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
-    let text = DEFAULT_CONFIG.replace(
-        &format!("address = \"{VIP}\""),
-        &format!("address = \"{vip}\""),
-    );
+    let text = DEFAULT_CONFIG.with("vip.0.address", vip.to_string());
     let lab = scene::default_cluster(sandbox)
         .config(ConfigSource::Text(text))
         .without_daemons()
@@ -228,12 +223,11 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
 }
 
 /// A third machine with the name of an existing node changes nothing.
-fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
+fn impostor(sandbox: Sandbox, name: &str) -> Outcome {
     let scene = start_with_a_third(sandbox)?;
     let ha3 = scene.node("ha3")?;
-    let own = format!("{name} = \"{address}\"");
-    let others = format!("{name} = \"192.168.56.23\"");
-    fs::write(ha3.config(), DEFAULT_CONFIG.replace(&own, &others))?;
+    let text = DEFAULT_CONFIG.with(&format!("cluster.nodes.{name}"), "192.168.56.23");
+    fs::write(ha3.config(), text)?;
     let transitions = |name: &str| sum(scene.node(name)?, "chinthe_vip_transitions_total", &[]);
     let before = (transitions("ha1")?, transitions("ha2")?);
     let began = Instant::now();
@@ -255,11 +249,11 @@ fn impostor(sandbox: Sandbox, name: &str, address: &str) -> Outcome {
 }
 
 fn a_second_node_of_the_holders_name_changes_nothing(sandbox: Sandbox) -> Outcome {
-    impostor(sandbox, "ha1", "192.168.56.21")
+    impostor(sandbox, "ha1")
 }
 
 fn a_second_node_of_the_backups_name_changes_nothing(sandbox: Sandbox) -> Outcome {
-    impostor(sandbox, "ha2", "192.168.56.22")
+    impostor(sandbox, "ha2")
 }
 
 fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {

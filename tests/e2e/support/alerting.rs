@@ -16,9 +16,9 @@ use chinthe_lab::{Node, holds_within};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::support::edit::Edit;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::reload::with;
 use crate::support::scene::WAIT_TIMEOUT;
 
 const CONFIGURATION: &str = include_str!("../../../dashboards/alertmanager.yml");
@@ -173,19 +173,13 @@ impl Alertmanager {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let receiver = "  - name: chinthe\n";
         let url = format!("http://{}/", listener.local_addr()?);
-        let text = with(
-            CONFIGURATION,
+        let text = CONFIGURATION.with_text(
             receiver,
             &format!("{receiver}    webhook_configs: [url: '{url}']\n"),
         );
-        let text = with(
-            &text,
-            &format!("group_wait: {GROUP_WAIT}s"),
-            "group_wait: 500ms",
-        );
+        let text = text.with_text(&format!("group_wait: {GROUP_WAIT}s"), "group_wait: 500ms");
         // With a longer interval, a second outage would be notified later than the first one.
-        let text = with(
-            &text,
+        let text = text.with_text(
             &format!("group_interval: {GROUP_WAIT}s"),
             "group_interval: 500ms",
         );

@@ -48,12 +48,6 @@ pub(crate) fn file(node: &Node) -> Result<String, Box<dyn Error>> {
     Ok(fs::read_to_string(node.config())?)
 }
 
-/// Replaces `from` in the text, which must contain it.
-pub(crate) fn with(text: &str, from: &str, to: &str) -> String {
-    assert!(text.contains(from), "no {from} in {text}");
-    text.replace(from, to)
-}
-
 /// The configuration digest in the status of `node`.
 pub(crate) fn digest(node: &Node) -> Result<String, LabError> {
     let status = node.status()?;

@@ -12,6 +12,7 @@ use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Mistake, Plan};
 use super::violation::{Violation, Violations};
 use super::wire::{Wire, forget_holder};
 use super::{OBSERVATION_TIME, SETTLE_TIME, bystander, let_pass};
+use crate::support::edit::{Edit, toml};
 use crate::support::harness::Outcome;
 use crate::support::scene::VIP;
 
@@ -98,11 +99,11 @@ fn mistaken_file(plan: &Plan, mistake: Mistake) -> String {
         let mut changed: Vec<_> = listeners.iter().copied().map(change).collect();
         changed.sort();
         changed.dedup();
-        right.replace(&files::array(listeners), &files::array(changed))
+        right.with("service.0.listen", toml(&files::array(changed)))
     };
     let wrong = match mistake {
         Mistake::BackendPort => {
-            right.replace(&format!(":{BACKEND_PORT}"), &format!(":{WRONG_PORT}"))
+            right.with_text(&format!(":{BACKEND_PORT}"), &format!(":{WRONG_PORT}"))
         }
         Mistake::BackendAddress => right
             .replace("pool.test", "poll.test")
@@ -117,11 +118,12 @@ fn mistaken_file(plan: &Plan, mistake: Mistake) -> String {
         Mistake::ListenVersion => {
             with_listeners(|address| (Ipv4Addr::UNSPECIFIED, address.port()).into())
         }
-        Mistake::CheckPort if plan.setup.is_service() => right.replace(
-            "[service.check]",
-            &format!("[service.check]\nport = {WRONG_PORT}"),
-        ),
-        Mistake::CheckPort if plan.check == Check::Process => right.replace(PROCESS_NAME, "myapd"),
+        Mistake::CheckPort if plan.setup.is_service() => {
+            right.with_options("service.0.check", &format!("port = {WRONG_PORT}"))
+        }
+        Mistake::CheckPort if plan.check == Check::Process => {
+            right.with_text(PROCESS_NAME, "myapd")
+        }
         Mistake::CheckPort => {
             let (before, after) = right
                 .rsplit_once(&CHECKED_PORT.to_string())
@@ -132,6 +134,7 @@ fn mistaken_file(plan: &Plan, mistake: Mistake) -> String {
             .replace(&VIP.to_string(), "192.168.56.13")
             .replace(&TARGET_IPV6.to_string(), "fd56::13"),
     };
+    // A plan has only some of the names and addresses that are replaced above.
     assert_ne!(wrong, right);
     wrong + &bystander::configuration(plan)
 }

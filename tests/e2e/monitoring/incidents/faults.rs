@@ -13,12 +13,13 @@ use socket2::SockRef;
 use super::recording::Recording;
 use crate::election::wall_clock;
 use crate::support::alerting::{Scrape, target};
+use crate::support::edit::Edit;
 use crate::support::firewall::drop_packets;
 use crate::support::harness::Outcome;
 use crate::support::host;
 use crate::support::problems::{await_listed, await_problem};
 use crate::support::program::Program;
-use crate::support::reload::{change, with};
+use crate::support::reload::change;
 use crate::support::scene::{VIP, WAIT_TIMEOUT};
 use crate::support::stage::{Behaviour, CONFIG, Stage};
 
@@ -205,11 +206,7 @@ pub(super) fn hide_holder(scrape: &mut Scrape) {
 
 pub(super) fn add_second_cluster(scrape: &mut Scrape) {
     for (series, value) in scrape.clone() {
-        let series = with(
-            &series,
-            "chinthe\",cluster=\"shop",
-            "chinthe-test\",cluster=\"test",
-        );
+        let series = series.with_text("chinthe\",cluster=\"shop", "chinthe-test\",cluster=\"test");
         scrape.insert(series, value);
     }
 }
@@ -218,7 +215,7 @@ pub(super) fn add_second_cluster(scrape: &mut Scrape) {
 pub(super) fn replace_node(it: &mut Recording<'_>) -> Outcome {
     let lab = &it.stage.lab;
     let ha3 = lab.node("ha3")?;
-    let config = with(CONFIG, "192.168.56.23", "192.168.56.24");
+    let config = CONFIG.with_text("192.168.56.23", "192.168.56.24");
     ha3.power_off()?;
     it.await_problem(&["ha1", "ha2"], "member_lost", "ha3")?;
     for name in ["ha1", "ha2"] {
@@ -435,7 +432,7 @@ pub(super) fn set_clock_ahead(it: &mut Recording<'_>) -> Outcome {
 pub(super) fn change_one_file(it: &mut Recording<'_>) -> Outcome {
     change(
         it.stage.lab.node("ha3")?,
-        &with(CONFIG, "max_connections = 50", "max_connections = 60"),
+        &CONFIG.with("service.0.max_connections", 60),
     )
     .map(drop)
 }
