@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 use std::thread;
 
@@ -34,15 +35,18 @@ fn exit_status(output: &Output) -> i32 {
 /// An admin server on a Unix socket, with a daemon that has fixed answers.
 struct Node {
     socket: PathBuf,
+    _directory: tempfile::TempDir,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<thread::JoinHandle<()>>,
 }
 
 impl Node {
-    fn start(name: &str, daemon: TestDaemon) -> Self {
-        let directory =
-            std::env::temp_dir().join(format!("chinthe-cli-{name}-{}", std::process::id()));
-        let socket = directory.join("admin.sock");
+    fn start(daemon: TestDaemon) -> Self {
+        let directory = tempfile::Builder::new()
+            .permissions(fs::Permissions::from_mode(0o700))
+            .tempdir()
+            .expect("a temporary directory can be created");
+        let socket = directory.path().join("run/admin.sock");
         let listeners = Listeners {
             tcp: None,
             socket: Some(bind_socket(&socket, None).expect("the path is free")),
@@ -69,6 +73,7 @@ impl Node {
         });
         Self {
             socket,
+            _directory: directory,
             stop: Some(stop),
             thread: Some(thread),
         }
@@ -83,7 +88,6 @@ impl Drop for Node {
     fn drop(&mut self) {
         drop(self.stop.take());
         let ended = self.thread.take().map(thread::JoinHandle::join);
-        let _ = std::fs::remove_dir_all(self.socket.parent().unwrap_or(Path::new("/nonexistent")));
         assert!(
             thread::panicking() || ended.is_some_and(|ended| ended.is_ok()),
             "the server panicked"
@@ -198,7 +202,7 @@ fn answer<T>(result: T) -> oneshot::Receiver<T> {
 
 #[test]
 fn status_of_a_healthy_cluster_exits_with_0() {
-    let node = Node::start("healthy", READY);
+    let node = Node::start(READY);
     let output = run(&["status", "--socket", node.path()]);
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(exit_status(&output), 0, "{output:?}");
@@ -213,7 +217,7 @@ fn status_of_a_healthy_cluster_exits_with_0() {
 
 #[test]
 fn status_of_a_cluster_with_a_problem_exits_with_3() {
-    let node = Node::start("degraded", NOT_READY);
+    let node = Node::start(NOT_READY);
     let output = run(&["status", "--socket", node.path()]);
     assert_eq!(exit_status(&output), 3, "{output:?}");
     assert!(
@@ -231,7 +235,7 @@ fn status_of_a_cluster_with_a_problem_exits_with_3() {
 
 #[test]
 fn commands_that_set_an_override_print_it_in_one_line() {
-    let node = Node::start("override", READY);
+    let node = Node::start(READY);
     for (arguments, line) in [
         (
             &["drain", "myweb/web1", "--for", "30m"][..],
@@ -254,7 +258,7 @@ fn commands_that_set_an_override_print_it_in_one_line() {
 
 #[test]
 fn an_override_that_is_invalid_or_refused_is_an_error_with_a_hint() {
-    let node = Node::start("refused", READY);
+    let node = Node::start(READY);
     for (arguments, reason) in [
         (&["drain", "myweb/web9"][..], "did you mean `web1`?"),
         (&["drain", "web1"], "`SERVICE/BACKEND`"),
@@ -319,11 +323,9 @@ fn a_missing_file_is_an_error_with_a_hint() {
 
 #[test]
 fn a_scrape_configuration_can_be_added_to_an_existing_file() {
-    let directory =
-        std::env::temp_dir().join(format!("chinthe-cli-prometheus-{}", std::process::id()));
-    fs::create_dir_all(&directory).expect("a temporary directory can be created");
-    let config = directory.join("chinthe.toml");
-    let file = directory.join("prometheus.yml");
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    let config = directory.path().join("chinthe.toml");
+    let file = directory.path().join("prometheus.yml");
     let listen = "[admin]\nlisten = \"0.0.0.0:7781\"\n";
     fs::write(
         &config,
@@ -351,7 +353,6 @@ fn a_scrape_configuration_can_be_added_to_an_existing_file() {
     assert_eq!(text.matches("scrape_configs:").count(), 1, "{text}");
     assert_eq!(append().code(), Some(1), "the job is there already");
     assert_eq!(fs::read_to_string(&file).expect("the file exists"), text);
-    fs::remove_dir_all(&directory).expect("the directory can be removed");
 }
 
 #[test]
@@ -394,7 +395,7 @@ fn the_systemd_unit_starts_and_reloads_the_binary_that_has_printed_it() {
 
 #[test]
 fn a_reader_that_closes_the_pipe_is_no_error() {
-    let node = Node::start("pipe", READY);
+    let node = Node::start(READY);
     for arguments in [["--help"].as_slice(), &["status", "--socket", node.path()]] {
         let (reader, writer) = io::pipe().expect("a pipe");
         drop(reader);
@@ -424,8 +425,8 @@ fn help_does_not_list_internal_commands() {
 
 #[test]
 fn reload_prints_the_changes_or_the_report_of_the_node() {
-    let accepts = Node::start("reload", READY);
-    let refuses = Node::start("no-reload", NOT_READY);
+    let accepts = Node::start(READY);
+    let refuses = Node::start(NOT_READY);
     let output = run(&["reload", "--socket", accepts.path()]);
     assert_eq!(exit_status(&output), 0);
     assert_eq!(

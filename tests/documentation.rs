@@ -235,17 +235,17 @@ fn the_added_backend_and_service_fit_the_configuration_of_the_first_page() {
     assert_eq!(backends.collect::<Vec<_>>(), [3, 1]);
 }
 
-/// Writes the manual pages into a directory with this name. Returns a function that reads the
+/// Writes the manual pages into a temporary directory. Returns a function that reads the
 /// examples of one page.
-fn manual_examples(name: &str) -> impl Fn(&str) -> String {
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+fn manual_examples() -> impl Fn(&str) -> String {
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
     let written = Command::new(env!("CARGO_BIN_EXE_chinthe"))
         .arg("man")
-        .arg(&directory)
+        .arg(directory.path())
         .status();
     assert!(written.expect("the program starts").success());
     move |file| {
-        let page = fs::read_to_string(directory.join(file)).expect("the page exists");
+        let page = fs::read_to_string(directory.path().join(file)).expect("the page exists");
         let section = page
             .split_once(".SH EXAMPLES\n.nf\n")
             .and_then(|(_, rest)| rest.split_once(".fi\n"));
@@ -259,7 +259,7 @@ fn manual_examples(name: &str) -> impl Fn(&str) -> String {
 
 #[test]
 fn every_manual_page_has_examples_that_the_parser_accepts() {
-    let examples = manual_examples("manual");
+    let examples = manual_examples();
     for (words, _) in public_commands() {
         let commands = shell::commands(&examples(&format!("man1/{}.1", words.join("-"))));
         assert!(
@@ -296,7 +296,7 @@ fn the_first_page_shows_the_configuration_that_init_writes() {
         config::digest(&config)
     };
     // The manual page has the output of `init`, in another subnet.
-    let written = manual_examples("manual-of-init")("man5/chinthe.toml.5");
+    let written = manual_examples()("man5/chinthe.toml.5");
     assert_eq!(
         digest(shown),
         digest(&written.replace("192.0.2.", "192.168.56."))

@@ -218,10 +218,7 @@ fn main() -> Result<()> {
         return paths::main(rounds, Duration::from_secs_f64(seconds));
     }
     if options.instructions || options.record_instructions {
-        return instructions::main(
-            options.record_instructions,
-            tempdir::Directory::new()?.path(),
-        );
+        return instructions::main(options.record_instructions, tempfile::tempdir()?.path());
     }
     if options.queue {
         return queue::main(&options);
@@ -318,7 +315,7 @@ struct Bench<'a> {
     running: Vec<Running>,
     load: Load,
     descriptors: usize,
-    directory: tempdir::Directory,
+    directory: tempfile::TempDir,
 }
 
 impl<'a> Bench<'a> {
@@ -328,7 +325,7 @@ impl<'a> Bench<'a> {
         options: &'a Options,
         descriptors: usize,
     ) -> Result<Self> {
-        let directory = tempdir::Directory::new()?;
+        let directory = tempfile::tempdir()?;
         let mut load = Load::new(BACKENDS)?;
         let backends = load.backends()?;
         process::pin(placement.proxy_core()).context("pinning needs two cores")?;
@@ -450,33 +447,6 @@ impl<'a> Bench<'a> {
             }
         }
         Ok(())
-    }
-}
-
-/// A directory for the contenders' files.
-mod tempdir {
-    use std::io;
-    use std::path::{Path, PathBuf};
-
-    /// Removed when dropped.
-    pub(crate) struct Directory(PathBuf);
-
-    impl Directory {
-        pub(crate) fn new() -> io::Result<Self> {
-            let path = std::env::temp_dir().join(format!("chinthe-bench-{}", std::process::id()));
-            std::fs::create_dir_all(&path)?;
-            Ok(Self(path))
-        }
-
-        pub(crate) fn path(&self) -> &Path {
-            &self.0
-        }
-    }
-
-    impl Drop for Directory {
-        fn drop(&mut self) {
-            let _ = std::fs::remove_dir_all(&self.0);
-        }
     }
 }
 

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use crate::Options;
 use crate::contenders::{Contender, Running, missing};
 use crate::report::median;
-use crate::{Options, tempdir};
 
 const CLIENTS: usize = 100;
 const PLACES: usize = 4;
@@ -51,7 +51,7 @@ pub(crate) fn main(options: &Options) -> Result<()> {
     } else {
         (window * 10, STAY)
     };
-    let directory = tempdir::Directory::new()?;
+    let directory = tempfile::tempdir()?;
     let backend = start_backend()?;
     let mut running = Vec::new();
     for contender in CONTENDERS {

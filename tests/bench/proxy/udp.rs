@@ -16,7 +16,7 @@ use socket2::{MsgHdr, SockAddr, SockRef};
 use crate::contenders::{Contender, Running};
 use crate::load::{Job, Seen, own_cpu};
 use crate::report::{Placement, Report, Sample};
-use crate::{BACKENDS, Mode, Options, process, tempdir};
+use crate::{BACKENDS, Mode, Options, process};
 
 /// The sizes of a query and of a reply in bytes. The first byte of both is the client's number.
 const QUERY: usize = 48;
@@ -56,7 +56,7 @@ fn sample(
     contender: Contender,
     window: Duration,
 ) -> Result<Sample> {
-    let directory = tempdir::Directory::new()?;
+    let directory = tempfile::tempdir()?;
     let backends = (0..BACKENDS)
         .map(|_| bind(Ipv4Addr::new(127, 0, 0, 2)))
         .collect::<Result<Vec<_>>>()?;

@@ -1,8 +1,7 @@
 //! The values of the dashboards' tiles for given series, computed by promtool.
 
 use std::fs;
-use std::path::Path;
-use std::process::{self, Command};
+use std::process::Command;
 
 use chinthe_lab::Sandbox;
 use serde_json::{Value, json};
@@ -39,7 +38,7 @@ fn series(node: &str, metric: &str, labels: &str, values: &str) -> Value {
 }
 
 /// Fails unless each tile with one of these titles shows its value.
-fn assert_tiles(name: &str, input: &[Value], expected: &[(&str, f64)]) -> Outcome {
+fn assert_tiles(input: &[Value], expected: &[(&str, f64)]) -> Outcome {
     if !is_installed("promtool", "prometheus") {
         return Ok(());
     }
@@ -61,15 +60,12 @@ fn assert_tiles(name: &str, input: &[Value], expected: &[(&str, f64)]) -> Outcom
         checks.push(json!({ "expr": query, "eval_time": "20m30s", "exp_samples": samples }));
     }
     let test = json!({ "interval": "1m", "input_series": input, "promql_expr_test": checks });
-    let file =
-        Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-{}.json", process::id()));
+    let file = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR"))?;
     fs::write(&file, json!({ "tests": [test] }).to_string())?;
-    let result = Command::new("promtool")
+    Command::new("promtool")
         .args(["test", "rules"])
-        .arg(&file)
-        .succeed();
-    fs::remove_file(file)?;
-    result?;
+        .arg(file.path())
+        .succeed()?;
     Ok(())
 }
 
@@ -107,7 +103,7 @@ fn the_slowest_takeover_is_one_of_the_range_shown() -> Outcome {
             series("ha1", "chinthe_build_info", "", "1x20"),
             series("ha1", "chinthe_vip_active", "vip='www'", "1x20"),
         ];
-        assert_tiles("takeover", &input, &[("Slowest takeover", expected)])?;
+        assert_tiles(&input, &[("Slowest takeover", expected)])?;
     }
     Ok(())
 }
@@ -147,7 +143,7 @@ fn a_service_is_down_if_only_its_holder_has_no_backend(sandbox: Sandbox) -> Outc
             ));
         }
     }
-    assert_tiles("holder", &input, &[("Services down", 2.0)])
+    assert_tiles(&input, &[("Services down", 2.0)])
 }
 
 /// The operator's own proxy has a local port and a check, and has died.
@@ -174,5 +170,5 @@ fn the_tiles_of_cluster_and_node_have_values_without_a_service() -> Outcome {
         ("Problems", 1.0),
         ("Connection limit used", 0.0),
     ];
-    assert_tiles("local-port", &input, &expected)
+    assert_tiles(&input, &expected)
 }

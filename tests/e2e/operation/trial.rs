@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
@@ -140,10 +141,10 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     ready(&scene)?;
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
-    let marker = std::env::temp_dir().join(format!(
-        "chinthe-trial-{}",
-        u64::from_ne_bytes(chinthe_wire::random())
-    ));
+    // The check runs as the daemon's user, who has to be able to write there.
+    let directory = tempfile::tempdir()?;
+    fs::set_permissions(&directory, fs::Permissions::from_mode(0o777))?;
+    let marker = directory.path().join("marker");
     fs::write(
         ha1.config(),
         with_required_check(&format!("! mkdir {}", marker.display())),
