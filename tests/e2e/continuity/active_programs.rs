@@ -7,15 +7,14 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpListener;
 use std::path::Path;
 use std::process::Child;
-use std::thread;
 
 use chinthe_lab::{Node, Sandbox, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::active_cluster::{Cluster, config};
+use crate::support::echo::{listen_on, serve_each};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
@@ -276,20 +275,14 @@ fn start_server(node: &Node, server: &Server, log: &Path) -> Result<Child, Box<d
 /// Lets web1 accept HTTP upgrades. The threads end with the test.
 fn serve_tunnels(cluster: &Cluster) -> Outcome {
     let web1 = cluster.lab.machine("web1")?;
-    let listener = web1
-        .namespace()
-        .within(|| TcpListener::bind("0.0.0.0:9443"))?;
-    thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            thread::spawn(move || {
-                let node = read_node(&mut stream)?;
-                let head = format!(
-                    "HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: echo\r\nNode: {node}\r\n\r\n"
-                );
-                stream.write_all(head.as_bytes())?;
-                io::copy(&mut &stream, &mut &stream)
-            });
-        }
+    let listener = listen_on(web1, "0.0.0.0:9443")?;
+    serve_each(listener, |mut stream| {
+        let node = read_node(&mut stream)?;
+        let head = format!(
+            "HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: echo\r\nNode: {node}\r\n\r\n"
+        );
+        stream.write_all(head.as_bytes())?;
+        io::copy(&mut &stream, &mut &stream).map(drop)
     });
     Ok(())
 }

@@ -10,6 +10,7 @@ use chinthe_lab::{
 };
 
 use crate::election::client_network;
+use crate::support::echo::assert_all_survive;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -91,12 +92,6 @@ fn leftovers(machine: &Machine) -> String {
         .chain(routes)
         .collect::<Vec<_>>()
         .join("\n")
-}
-
-fn assert_all_survive(sessions: Sessions) {
-    let survivors = sessions.finish();
-    eprintln!("{survivors:?}");
-    assert_eq!(survivors.survived, survivors.all);
 }
 
 fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox) -> Outcome {
@@ -246,7 +241,8 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
         crate::support::host::flush_neighbours(machine)?;
     }
     await_progress(&scene, &all)?;
-    all.into_iter().for_each(assert_all_survive);
+    all.into_iter()
+        .for_each(|sessions| _ = assert_all_survive(sessions));
     scene.assert_one_answerer();
     for node in scene.lab.nodes() {
         scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {

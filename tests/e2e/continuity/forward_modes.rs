@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
+use crate::support::echo::{ask, serve_each};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::change;
@@ -150,12 +151,7 @@ impl Service<'_> {
             }
             io::Result::Ok(())
         };
-        thread::spawn(move || {
-            listener
-                .incoming()
-                .flatten()
-                .for_each(|stream| drop(thread::spawn(move || talk(stream))));
-        });
+        serve_each(listener, talk);
         Ok(())
     }
 
@@ -245,14 +241,6 @@ impl Service<'_> {
             is_answered,
         )?)
     }
-}
-
-fn ask(mut stream: &TcpStream, byte: u8) -> io::Result<u8> {
-    let mut answer = [0];
-    stream
-        .write_all(&[byte])
-        .and_then(|()| stream.read_exact(&mut answer))?;
-    Ok(answer[0])
 }
 
 fn exchange(socket: &UdpSocket) -> io::Result<u8> {

@@ -18,6 +18,7 @@ use chinthe_privileged::probes::has_ring_expressions;
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::SockRef;
 
+use crate::support::echo::{ask, listen_on};
 use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
@@ -398,8 +399,7 @@ struct Connection {
 
 impl Connection {
     fn exchange(&self) -> io::Result<()> {
-        (&self.client).write_all(b"?")?;
-        (&self.client).read_exact(&mut [0])
+        ask(&self.client, b'?').map(drop)
     }
 
     fn keep_using(&self, ends_at: &OnceLock<Instant>) -> io::Result<()> {
@@ -437,9 +437,7 @@ fn fate(result: &io::Result<()>) -> Fate {
 }
 
 fn listen(machine: &Machine, program: Program) -> io::Result<TcpListener> {
-    let listener = machine
-        .namespace()
-        .within(|| TcpListener::bind(("0.0.0.0", program as u16)))?;
+    let listener = listen_on(machine, ("0.0.0.0", program as u16))?;
     SockRef::from(&listener).set_read_timeout(Some(TIMEOUT))?;
     Ok(listener)
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use chinthe_lab::{
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use crate::support::echo::{ask_within, assert_all_survive, listen_on, serve_echo};
 use crate::support::edit::Edit;
 use crate::support::firewall::nft;
 use crate::support::guide;
@@ -96,10 +97,8 @@ fn await_copies(lab: &Lab, node: &str, count: usize) -> Outcome {
     )
 }
 
-fn assert_all_survive(sessions: Sessions) {
-    let survivors = sessions.finish();
-    eprintln!("{survivors:?}");
-    assert_eq!(survivors.survived, survivors.all);
+fn assert_no_end_or_stall(sessions: Sessions) {
+    let survivors = assert_all_survive(sessions);
     assert!(survivors.longest_stall < LONGEST_STALL, "{survivors:?}");
 }
 
@@ -140,7 +139,7 @@ fn open_connections_continue_while_both_nodes_are_replaced(sandbox: Sandbox) -> 
     scene.moves_to("ha1", |lab| lab.node("ha1")?.power_on())?;
     await_copies(&scene.lab, "ha2", CONNECTIONS)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_both())?;
-    assert_all_survive(sessions);
+    assert_no_end_or_stall(sessions);
     Ok(())
 }
 
@@ -274,8 +273,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     scene.moves_to("ha2", |_| ha1.power_off())?;
     all.iter_mut()
         .try_for_each(SessionProcess::await_progress)?;
-    all.into_iter()
-        .try_for_each(SessionProcess::assert_all_survive)
+    all.into_iter().try_for_each(SessionProcess::finish)
 }
 
 /// The number of connections in a node's kernel whose description has this text.
@@ -316,7 +314,7 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
         .wait_for("the log to name the chain", WAIT_TIMEOUT, || {
             ha2.log_text().contains("docker forward")
         })?;
-    assert_all_survive(sessions);
+    assert_no_end_or_stall(sessions);
     Ok(())
 }
 
@@ -352,7 +350,7 @@ fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox)
         scene.arp_monitor.holder().as_deref() == Some("ha2")
     })?;
     sessions.await_progress()?;
-    sessions.assert_all_survive()
+    sessions.finish()
 }
 
 fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(
@@ -366,7 +364,7 @@ fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(
     }
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     scene.moves_to("ha3", |lab| lab.node("ha2")?.kill9_daemon())?;
-    assert_all_survive(sessions);
+    assert_no_end_or_stall(sessions);
     Ok(())
 }
 
@@ -495,7 +493,7 @@ fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
         .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             sessions.have_progressed_since(drained)
         })?;
-    assert_all_survive(sessions);
+    assert_no_end_or_stall(sessions);
     Ok(())
 }
 
@@ -598,7 +596,7 @@ fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
             sessions.have_progressed_since(changed)
         })?;
     }
-    assert_all_survive(sessions);
+    assert_no_end_or_stall(sessions);
     Ok(())
 }
 
@@ -615,9 +613,7 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
     let client = scene.lab.machine("client")?;
     // A reset does not end TIME_WAIT then.
     host::set(web1, "ipv4/tcp_rfc1337", "1")?;
-    let listener = web1
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
+    let listener = listen_on(web1, (Ipv4Addr::UNSPECIFIED, 81))?;
     thread::spawn(move || listener.incoming().for_each(drop));
     for host in [151, 152, 153] {
         let address = Ipv4Addr::new(192, 168, 56, host);
@@ -651,21 +647,13 @@ fn start_with_echo(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>
             .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
     )?;
     let web1 = scene.lab.machine("web1")?;
-    let listener = web1
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 81)))?;
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
-        }
-    });
+    let listener = listen_on(web1, (Ipv4Addr::UNSPECIFIED, 81))?;
+    serve_echo(listener);
     Ok(scene)
 }
 
-fn echo(mut stream: &TcpStream) -> io::Result<()> {
-    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    stream.write_all(b"b")?;
-    stream.read_exact(&mut [0])
+fn echo(stream: &TcpStream) -> io::Result<()> {
+    ask_within(stream, WAIT_TIMEOUT).map(drop)
 }
 
 /// Stops the forwarder of a node, and removes the node's entries. Returns the forwarder.
@@ -926,6 +914,6 @@ fn a_client_on_a_backup_node_keeps_its_connections(sandbox: Sandbox) -> Outcome 
         .wait_for("all connections to continue", WAIT_TIMEOUT, || {
             sessions.have_progressed_since(copied)
         })?;
-    assert_all_survive(sessions);
+    assert_no_end_or_stall(sessions);
     Ok(())
 }

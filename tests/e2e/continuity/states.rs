@@ -5,13 +5,13 @@
 
 use std::error::Error;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::thread;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, holds_within};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::echo::{ask_within, listen_on, serve_number, serve_udp};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
@@ -262,7 +262,7 @@ impl Cluster {
                 }
                 socket.connect_timeout(&SocketAddr::new(vip, port).into(), WAIT_TIMEOUT)?;
                 let stream = TcpStream::from(socket);
-                Ok((exchange(&stream)? == node).then_some(stream))
+                Ok((ask_within(&stream, WAIT_TIMEOUT)? == node).then_some(stream))
             };
             // The rules follow the status by a moment. Then half of the attempts reach the node.
             let deadline = Instant::now() + WAIT_TIMEOUT;
@@ -387,22 +387,12 @@ fn run(machine: &Machine, script: &str) -> Result<String> {
 }
 
 /// Answers each byte with the number for the connection's peer.
-fn serve(machine: &Machine, port: u16, number: impl Fn(IpAddr) -> u8 + Send + 'static) -> Outcome {
-    let listener = machine
-        .namespace()
-        .within(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)))?;
-    thread::spawn(move || {
-        while let Ok((mut stream, peer)) = listener.accept() {
-            let reply = [number(peer.ip().to_canonical())];
-            thread::spawn(move || {
-                while stream
-                    .read_exact(&mut [0])
-                    .and_then(|()| stream.write_all(&reply))
-                    .is_ok()
-                {}
-            });
-        }
-    });
+fn serve(
+    machine: &Machine,
+    port: u16,
+    number: impl Fn(IpAddr) -> u8 + Clone + Send + 'static,
+) -> Outcome {
+    serve_number(listen_on(machine, (Ipv6Addr::UNSPECIFIED, port))?, number);
     Ok(())
 }
 
@@ -413,12 +403,7 @@ fn serve_datagrams(machine: &Machine, number: u8) -> Outcome {
             .within(|| Socket::new(Domain::for_address(address), Type::DGRAM, None))?;
         socket.set_freebind_v4(true)?;
         socket.bind(&address.into())?;
-        let socket = UdpSocket::from(socket);
-        thread::spawn(move || {
-            while let Ok((_, client)) = socket.recv_from(&mut [0]) {
-                let _ = socket.send_to(&[number], client);
-            }
-        });
+        serve_udp(socket.into(), move |_| vec![number]);
     }
     Ok(())
 }
@@ -455,19 +440,11 @@ fn ask_other_ports(from: &Machine, vip: IpAddr, timeout: Duration) -> io::Result
         .collect()
 }
 
-fn exchange(mut stream: &TcpStream) -> io::Result<u8> {
-    let mut reply = [0];
-    stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    stream.write_all(b"?")?;
-    stream.read_exact(&mut reply)?;
-    Ok(reply[0])
-}
-
 #[track_caller]
 fn assert_continue(open: &[TcpStream]) {
     for stream in open {
         assert_eq!(
-            exchange(stream).map_err(|error| error.kind()),
+            ask_within(stream, WAIT_TIMEOUT).map_err(|error| error.kind()),
             Ok(1),
             "{stream:?}"
         );

@@ -3,12 +3,13 @@
 use std::error::Error;
 use std::fs;
 use std::io::Write;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::guide;
@@ -212,10 +213,7 @@ fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 0.5)
     })?;
     host::open(ha1, &["tcp dport 2222".into()])?;
-    let program = ha1
-        .machine()
-        .namespace()
-        .within(|| TcpListener::bind((VIP, 2222)))?;
+    let program = listen_on(ha1.machine(), (VIP, 2222))?;
     let mut client = lab
         .machine("client")?
         .namespace()

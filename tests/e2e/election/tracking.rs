@@ -7,6 +7,7 @@ use std::net::TcpListener;
 
 use chinthe_lab::{ConfigSource, LabError, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
@@ -77,10 +78,7 @@ fn a_program_that_binds_only_the_vip_fails_its_check_without_an_outage(
         })
     };
     await_outage(true)?;
-    let program = ha1
-        .machine()
-        .namespace()
-        .within(|| TcpListener::bind((VIP, 8080)))?;
+    let program = listen_on(ha1.machine(), (VIP, 8080))?;
     await_outage(false)?;
     await_problem(&lab, "ha1", "check_fails", &["on `ha1`"])?;
     drop(program);

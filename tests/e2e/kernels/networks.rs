@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Machine, Node, Sandbox, Sessions};
 
+use crate::support::echo::assert_all_survive;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -59,13 +60,6 @@ fn start(lab: Lab) -> Result<(Scene, Sessions), LabError> {
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.await_progress(&sessions)?;
     Ok((scene, sessions))
-}
-
-fn assert_all_survive(scene: &Scene, sessions: Sessions) -> Outcome {
-    scene.await_progress(&sessions)?;
-    let survivors = sessions.finish();
-    assert_eq!(survivors.survived, survivors.all, "{survivors:?}");
-    Ok(())
 }
 
 fn await_replicas(scene: &Scene) -> Outcome {
@@ -133,7 +127,8 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
     assert!(transitions(ha1)? <= before, "the VIP has moved");
 
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    assert_all_survive(&scene, sessions)?;
+    scene.await_progress(&sessions)?;
+    assert_all_survive(sessions);
     // Only the fence on the bridge lets ha1 take over before the lease ends.
     scene.moves_within(FAILOVER, "ha1", |_| ha2.kill9_both())?;
     scene.assert_one_answerer();
@@ -188,7 +183,8 @@ fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(
     await_replicas(&scene)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let since = Instant::now();
-    assert_all_survive(&scene, sessions)?;
+    scene.await_progress(&sessions)?;
+    assert_all_survive(sessions);
     scene
         .lab
         .wait_for("an answer through IPVS", WAIT_TIMEOUT, || {

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, holds_within};
 
+use crate::support::echo::{listen_on, serve_each};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::run;
@@ -170,18 +171,10 @@ struct Actor(Mutex<BTreeMap<IpAddr, Vec<Instant>>>);
 
 impl Actor {
     fn start(web: &Machine, port: u16, script: &'static str) -> io::Result<Arc<Self>> {
-        let listener = web
-            .namespace()
-            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+        let listener = listen_on(web, (Ipv4Addr::UNSPECIFIED, port))?;
         let actor = Arc::new(Self::default());
         let own = Arc::clone(&actor);
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let actor = Arc::clone(&own);
-                // The client may have given up.
-                thread::spawn(move || drop(actor.answer(client, script)));
-            }
-        });
+        serve_each(listener, move |client| own.answer(client, script));
         Ok(actor)
     }
 

@@ -7,7 +7,7 @@ use std::error::Error;
 use std::fs;
 use std::io::{Read, Write};
 use std::iter;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -18,6 +18,7 @@ use serde_json::Value;
 
 use crate::monitoring::public_dashboards;
 use crate::support::cluster::file;
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, peers_are_required, test_fn};
 use crate::support::program::Program;
@@ -313,10 +314,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     );
     let _prometheus = Prometheus::start(&lab.logs().with_file_name("prometheus"), &configuration)?;
     for node in lab.nodes() {
-        let replica = node
-            .machine()
-            .namespace()
-            .within(|| TcpListener::bind("127.0.0.1:8008"))?;
+        let replica = listen_on(node.machine(), "127.0.0.1:8008")?;
         thread::spawn(move || replica.incoming().flatten().for_each(answer_as_replica));
     }
     for node in &lab.nodes()[..2] {

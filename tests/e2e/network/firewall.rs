@@ -11,6 +11,7 @@ use std::time::Instant;
 use chinthe_lab::{ConfigSource, Exchange, ExchangeFailure, Machine, Node, Sandbox, Sessions};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
+use crate::support::echo::assert_all_survive;
 use crate::support::edit::Edit;
 use crate::support::firewall::{await_table, nft, save_rules};
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -80,11 +81,6 @@ fn spare_handle(node: &Node, family: &str) -> Result<String, Box<dyn Error>> {
         .ok_or("no spare table")?;
     let (_, rest) = line.split_once("# handle ").ok_or("no handle")?;
     Ok(rest.chars().take_while(char::is_ascii_digit).collect())
-}
-
-fn assert_all_survive(sessions: Sessions) {
-    let survivors = sessions.finish();
-    assert_eq!(survivors.survived, survivors.all, "{survivors:?}");
 }
 
 fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {

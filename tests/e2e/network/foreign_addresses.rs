@@ -2,10 +2,11 @@
 
 use std::error::Error;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
@@ -102,7 +103,7 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     add_vip(ha1)?;
     host::open(lab.node("ha1")?, &["tcp dport 9000".into()])?;
     let address = SocketAddr::from((VIP, 9000));
-    let listener = ha1.namespace().within(move || TcpListener::bind(address))?;
+    let listener = listen_on(ha1, address)?;
     let mut client = lab
         .machine("client")?
         .namespace()

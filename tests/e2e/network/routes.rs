@@ -1,10 +1,11 @@
 //! The `routes` of a VIP, and nodes that are routers.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
@@ -146,9 +147,7 @@ fn the_ring_leaves_the_connections_with_nat_on_their_node(sandbox: Sandbox) -> O
     let publish = "ip link add docker0 type bridge
         nft 'table ip nat { chain own { type nat hook output priority -100; tcp dport 8080 dnat to 10.5.0.2; }; }'";
     ha2.command("sh").args(["-ec", publish]).succeed()?;
-    let _server = container
-        .namespace()
-        .within(|| TcpListener::bind("0.0.0.0:8080"))?;
+    let _server = listen_on(container, "0.0.0.0:8080")?;
     let connect = |port| TcpStream::connect_timeout(&(VIP, port).into(), WAIT_TIMEOUT);
     // This connection keeps ha1 in the ring.
     let mut open = container.namespace().within(|| connect(80))?;

@@ -2,11 +2,11 @@
 
 use std::error::Error;
 use std::fs;
-use std::net::TcpListener;
 use std::process::Command;
 
 use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
@@ -62,10 +62,7 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     };
 
     write_all(2)?;
-    let other_program = ha3
-        .machine()
-        .namespace()
-        .within(|| TcpListener::bind("0.0.0.0:8082"))?;
+    let other_program = listen_on(ha3.machine(), "0.0.0.0:8082")?;
     assert_refused("0.0.0.0:8082 is in use")?;
     drop(other_program);
     fs::write(ha3.config(), file(2) + "mistake = 1\n")?;

@@ -3,13 +3,14 @@
 
 use std::error::Error;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
 use crate::election::wall_clock;
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
@@ -141,10 +142,7 @@ fn a_wrong_interface_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
 
 fn a_port_in_use_is_named_by_doctor(sandbox: Sandbox) -> Outcome {
     let lab = prepare(sandbox)?;
-    let _web_server = lab
-        .machine("ha1")?
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))?;
+    let _web_server = listen_on(lab.machine("ha1")?, (Ipv4Addr::UNSPECIFIED, 80))?;
     assert_finds(
         &lab,
         1,
@@ -318,10 +316,7 @@ fn a_closed_port_is_named_by_doctor_with_a_command_that_opens_it(sandbox: Sandbo
         "error",
         "nftables (chain `inet firewall input`) blocks 81/tcp",
     )?;
-    let server = ha1
-        .machine()
-        .namespace()
-        .within(|| TcpListener::bind("192.168.56.21:81"))?;
+    let server = listen_on(ha1.machine(), "192.168.56.21:81")?;
     let client = lab.machine("client")?.namespace();
     let address = server.local_addr()?;
     assert!(

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use chinthe_lab::{ClientPlan, ConfigSource, LabError, Node, Sandbox, TARGET};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
@@ -584,11 +585,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         })?;
 
     // If another program uses the port, the reload is refused and no listener changes.
-    let theirs = scene
-        .lab
-        .machine("ha1")?
-        .namespace()
-        .within(|| std::net::TcpListener::bind(("0.0.0.0", 8082)))?;
+    let theirs = listen_on(scene.lab.machine("ha1")?, ("0.0.0.0", 8082))?;
     fs::write(
         ha1.config(),
         both.with("service.0.listen.0", "0.0.0.0:8082"),

@@ -2,12 +2,12 @@
 
 use std::error::Error;
 use std::fs;
-use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_problem, problems};
@@ -217,10 +217,7 @@ fn reload_doctor_and_status_agree_about_a_port_of_another_program(sandbox: Sandb
             format!("{DEFAULT_CONFIG}[admin]\nlisten = '127.0.0.1:7799'\n"),
         ),
     ] {
-        let other_program = ha1
-            .machine()
-            .namespace()
-            .within(|| TcpListener::bind(address))?;
+        let other_program = listen_on(ha1.machine(), address)?;
         assert_has(&reload_all(lab, &file, 1)?, "is in use");
         await_problem(lab, "ha1", "reload_refused", &["is in use"])?;
         let printed = doctor_with_errors(ha1)?;
@@ -244,10 +241,7 @@ fn the_trial_of_1000_silent_backends_takes_two_timeouts(sandbox: Sandbox) -> Out
     lab.wait_for("the nodes to be ready", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(is_ready)
     })?;
-    let _silent = lab
-        .machine("web1")?
-        .namespace()
-        .within(|| TcpListener::bind("0.0.0.0:81"))?;
+    let _silent = listen_on(lab.machine("web1")?, "0.0.0.0:81")?;
     let silent = with_http_check(&file, &format!("port = 81\ntimeout = '{TIMEOUT:?}'"));
     let began = Instant::now();
     let errors = reload_all(&lab, &silent, 1)?;

@@ -8,10 +8,11 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, Sessions, TARGET};
+use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, TARGET};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::operation::reload_vips::with_second_vip;
+use crate::support::echo::{assert_all_survive, listen_on};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
@@ -72,12 +73,6 @@ fn upgrade(node: &Node) -> Result<Pid, Box<dyn Error>> {
 
 fn has_ended(process: Pid) -> bool {
     test_kill_process(process).is_err()
-}
-
-fn assert_all_survive(sessions: Sessions) {
-    let survivors = sessions.finish();
-    eprintln!("{survivors:?}");
-    assert_eq!(survivors.survived, survivors.all);
 }
 
 /// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.
@@ -375,10 +370,7 @@ fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outco
     for node in [ha1, ha2] {
         fs::write(node.config(), &config)?;
     }
-    let occupied = ha2
-        .machine()
-        .namespace()
-        .within(|| TcpListener::bind("127.0.0.1:7799"))?;
+    let occupied = listen_on(ha2.machine(), "127.0.0.1:7799")?;
     let error = run(ha1, &["reload", "--cluster"]).expect_err("the port is in use on ha2");
     assert!(error.contains("ha2") && error.contains("7799"), "{error}");
     assert!(digest(ha1)? == before && digest(ha2)? == before);

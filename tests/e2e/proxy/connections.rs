@@ -16,6 +16,7 @@ use std::time::Duration;
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 use socket2::SockRef;
 
+use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::run;
@@ -56,9 +57,7 @@ fn a_syslog_server_gets_the_same_lines_as_from_haproxy(sandbox: Sandbox) -> Outc
         .zip(8001..)
         .filter(|((name, ..), _)| *name != "nothing-listens")
     {
-        let listener = web
-            .namespace()
-            .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+        let listener = listen_on(web, (Ipv4Addr::UNSPECIFIED, port))?;
         // The proxy may end the connection first.
         thread::spawn(move || {
             listener

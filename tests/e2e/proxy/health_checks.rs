@@ -2,12 +2,13 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, holder, sum};
@@ -265,9 +266,7 @@ fn a_web_server_is_judged_by_status_body_host_and_tls(sandbox: Sandbox) -> Outco
     let lab = start(sandbox, &cases)?;
     let web1 = lab.machine("web1")?;
     // The kernel accepts connections for it, but it never answers.
-    let _silent = web1
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7000)))?;
+    let _silent = listen_on(web1, (Ipv4Addr::UNSPECIFIED, 7000))?;
     let directory = web1.run_directory();
     let log = web1.run_directory().join("nginx.log");
     fs::write(directory.join("nginx.conf"), NGINX)?;
@@ -675,10 +674,7 @@ fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox)
             .all(|kind| problems("ha1").iter().any(|found| found == kind))
     };
     lab.wait_for("both failures to be problems", WAIT_TIMEOUT, has_both)?;
-    let listener = lab
-        .machine("ha2")?
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 8008)))?;
+    let listener = listen_on(lab.machine("ha2")?, (Ipv4Addr::LOCALHOST, 8008))?;
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
             let _ = std::io::Write::write_all(&mut client, b"HTTP/1.0 200 OK\r\n\r\n");

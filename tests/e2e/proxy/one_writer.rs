@@ -2,12 +2,13 @@
 
 use std::error::Error;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox, TARGET};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
@@ -48,9 +49,7 @@ fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
 
 /// Starts a server that sends its machine's name, and keeps the connections open.
 fn serve(machine: &Machine) -> Outcome {
-    let listener = machine
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))?;
+    let listener = listen_on(machine, (Ipv4Addr::UNSPECIFIED, PORT))?;
     let name = machine.name().to_owned();
     thread::spawn(move || {
         let clients = listener.incoming().flatten();

@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
@@ -76,9 +77,7 @@ impl<'a> Server<'a> {
             .arg(&directory)
             .succeed()?;
         let data = directory.join("data");
-        let listener = machine
-            .namespace()
-            .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8008)))?;
+        let listener = listen_on(machine, (Ipv4Addr::UNSPECIFIED, 8008))?;
         let own = data.clone();
         thread::spawn(move || {
             listener

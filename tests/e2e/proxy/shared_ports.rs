@@ -1,13 +1,13 @@
 //! Backends on the nodes that have the VIP's port at all addresses.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::thread;
 use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET_IPV6};
 
+use crate::support::echo::{ask, serve_number, serve_udp};
 use crate::support::edit::Edit;
 use crate::support::firewall::save_rules;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
@@ -32,28 +32,10 @@ fn serve(node: &Node) -> io::Result<()> {
         .machine()
         .namespace()
         .within(|| Ok((TcpListener::bind(any)?, UdpSocket::bind(any)?)))?;
-    let name = [node.name().as_bytes()[2]];
-    thread::spawn(move || {
-        for mut stream in listener.incoming().flatten() {
-            thread::spawn(move || {
-                while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&name).is_ok() {}
-            });
-        }
-    });
-    thread::spawn(move || {
-        while let Ok((_, from)) = socket.recv_from(&mut [0]) {
-            let _ = socket.send_to(&name, from);
-        }
-    });
+    let name = node.name().as_bytes()[2];
+    serve_number(listener, move |_| name);
+    serve_udp(socket, move |_| vec![name]);
     Ok(())
-}
-
-fn ask(mut stream: &TcpStream) -> io::Result<u8> {
-    let mut answer = [0];
-    stream
-        .write_all(b"?")
-        .and_then(|()| stream.read_exact(&mut answer))
-        .map(|()| answer[0])
 }
 
 /// Waits until clients on a machine reach both backends through each address of the VIP, with each
@@ -64,7 +46,7 @@ fn await_both(lab: &Lab, machine: &str) -> Outcome {
     let by_tcp = |to: SocketAddr| {
         let stream = TcpStream::connect_timeout(&to, timeout)?;
         stream.set_read_timeout(Some(timeout))?;
-        ask(&stream)
+        ask(&stream, b'?')
     };
     let by_udp = |to: SocketAddr| {
         let socket = UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
@@ -146,14 +128,14 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
         .namespace()
         .within(|| TcpStream::connect((VIP, PORT)))?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    let backend = ask(&stream)?;
+    let backend = ask(&stream, b'?')?;
     tell(&lab, &["move", "vi_1", "ha2"])?;
     lab.wait_for("ha2 to hold the VIP", WAIT_TIMEOUT, || {
         has_vip(ha2.machine())
     })?;
     await_both(&lab, "client")?;
     assert_eq!(
-        ask(&stream)?,
+        ask(&stream, b'?')?,
         backend,
         "the connection continues on the old holder"
     );

@@ -12,6 +12,7 @@ use std::{fs, thread};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
@@ -415,10 +416,7 @@ fn a_reload_changes_the_protocol_of_a_port(sandbox: Sandbox) -> Outcome {
     let udp = fs::read_to_string(node.config())?;
     fs::write(node.config(), udp.with("service.0.protocol", "tcp"))?;
     // Without a backend that accepts TCP, the reload would be refused.
-    let _backend = node
-        .machine()
-        .namespace()
-        .within(|| std::net::TcpListener::bind("127.0.0.1:5302"))?;
+    let _backend = listen_on(node.machine(), "127.0.0.1:5302")?;
     node.reload()?;
     wait_for_metric(&lab, "chinthe_service_connections_active", 0)?;
     node.machine()

@@ -3,7 +3,7 @@
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpStream};
 use std::process::Command;
 use std::{fs, thread};
 
@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::client::{Client, work_through};
 use super::{await_well, install, machines, read};
+use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
@@ -109,9 +110,7 @@ fn start_provider(lab: &Lab, provider: &Machine) -> Outcome {
         .iter()
         .map(|node| route(node.machine()))
         .collect();
-    let listener = provider
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)))?;
+    let listener = listen_on(provider, (Ipv4Addr::UNSPECIFIED, 8080))?;
     thread::spawn(move || {
         for (count, mut caller) in listener.incoming().flatten().enumerate() {
             let route = requested_server(&caller)

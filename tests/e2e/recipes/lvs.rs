@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::error::Error;
-use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use chinthe_lab::{Lab, Machine, Sandbox};
 use super::{
     POLL_INTERVAL, await_well, machines, read, start_keepalived, stop_keepalived, wait_for,
 };
+use crate::support::echo::{ask_within, listen_on, serve_number};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
 use crate::support::scene::{VIP, has_address};
@@ -28,17 +29,11 @@ fn run(machine: &Machine, script: &str) -> Outcome {
 
 /// Answers each byte of `client` with `number`, and those of other addresses with 0.
 fn serve(machine: &Machine, number: u8, client: IpAddr) -> Outcome {
-    let listener = machine
-        .namespace()
-        .within(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)))?;
-    thread::spawn(move || {
-        while let Ok((mut stream, peer)) = listener.accept() {
-            let reply = [if peer.ip() == client { number } else { 0 }];
-            thread::spawn(move || {
-                while stream.read_exact(&mut [0]).is_ok() && stream.write_all(&reply).is_ok() {}
-            });
-        }
-    });
+    let listener = listen_on(machine, (Ipv4Addr::UNSPECIFIED, 80))?;
+    serve_number(
+        listener,
+        move |peer| if peer == client { number } else { 0 },
+    );
     Ok(())
 }
 
@@ -48,14 +43,9 @@ fn connect() -> io::Result<TcpStream> {
 
 /// The numbers of the servers that answer on these connections.
 fn servers(open: &[TcpStream]) -> io::Result<BTreeSet<u8>> {
-    let ask = |mut stream: &TcpStream| {
-        let mut reply = [0];
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(b"?")?;
-        stream.read_exact(&mut reply)?;
-        Ok(reply[0])
-    };
-    open.iter().map(ask).collect()
+    open.iter()
+        .map(|stream| ask_within(stream, TIMEOUT))
+        .collect()
 }
 
 /// Opens connections until both servers answer some of them, and see the client's address.

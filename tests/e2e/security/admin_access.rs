@@ -2,12 +2,13 @@
 
 use std::error::Error;
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
+use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -66,10 +67,7 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
     let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(file(""))))?;
     let ha1 = scene.node("ha1")?;
 
-    let other_program = ha1
-        .machine()
-        .namespace()
-        .within(|| TcpListener::bind(HA1))?;
+    let other_program = listen_on(ha1.machine(), HA1)?;
     for (options, reason) in [
         ("node_port = 7781", "`admin.node_port`: cannot listen"),
         (

@@ -2,13 +2,14 @@
 
 use std::error::Error;
 use std::fmt::Write as _;
+use std::io;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
-use std::{io, thread};
 
 use chinthe_lab::{ConfigSource, Lab, Node, SESSIONS_PORT, Sandbox, TARGET_IPV6};
 
+use crate::support::echo::{serve_echo, serve_udp};
 use crate::support::firewall::await_spreading;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
@@ -286,17 +287,8 @@ pub(crate) fn serve_echoes(lab: &Lab) -> Outcome {
         .machine("web1")?
         .namespace()
         .within(|| Ok((TcpListener::bind(address)?, UdpSocket::bind(address)?)))?;
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
-        }
-    });
-    thread::spawn(move || {
-        let mut buffer = [0; 1500];
-        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
-            let _ = socket.send_to(&buffer[..length], from);
-        }
-    });
+    serve_echo(listener);
+    serve_udp(socket, <[u8]>::to_vec);
     Ok(())
 }
 

@@ -6,6 +6,7 @@ mod admission;
 pub(crate) mod alerting;
 pub(crate) mod browser;
 pub(crate) mod cluster;
+pub(crate) mod echo;
 pub(crate) mod edit;
 pub(crate) mod firewall;
 pub(crate) mod forwarded;

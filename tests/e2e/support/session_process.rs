@@ -10,6 +10,7 @@ use std::time::Instant;
 use chinthe_lab::{Lab, Sessions, holds_within};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::support::echo::assert_all_survive;
 use crate::support::harness::Outcome;
 use crate::support::scene::WAIT_TIMEOUT;
 
@@ -56,7 +57,8 @@ impl SessionProcess {
         Ok(())
     }
 
-    pub(crate) fn assert_all_survive(mut self) -> Outcome {
+    /// Lets the process run [`assert_all_survive`], and fails if it does.
+    pub(crate) fn finish(mut self) -> Outcome {
         assert!(self.child.wait()?.success(), "connections have ended");
         Ok(())
     }
@@ -74,7 +76,6 @@ pub(crate) fn main() -> Option<ExitCode> {
             holds_within(WAIT_TIMEOUT, || sessions.have_progressed_since(since))
         );
     }
-    let survivors = sessions.finish();
-    eprintln!("{survivors:?}");
-    Some(ExitCode::from(u8::from(survivors.survived < survivors.all)))
+    assert_all_survive(sessions);
+    Some(ExitCode::SUCCESS)
 }

@@ -3,7 +3,7 @@
 
 use std::error::Error;
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use chinthe_lab::{Client, ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox};
 use socket2::SockRef;
 
+use crate::support::echo::listen_on;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::scene::{CHINTHE, VIP, WAIT_TIMEOUT, holder};
@@ -100,10 +101,7 @@ impl Stage {
             .config(ConfigSource::Text(CONFIG.into()));
         let lab = lab.start()?;
         let listen = |machine: &str, port: u16, behaviour| -> Result<_, Box<dyn Error>> {
-            let listener = lab
-                .machine(machine)?
-                .namespace()
-                .within(|| TcpListener::bind(("0.0.0.0", port)))?;
+            let listener = listen_on(lab.machine(machine)?, ("0.0.0.0", port))?;
             let behaviour = Arc::new(Mutex::new(behaviour));
             let shared = Arc::clone(&behaviour);
             thread::spawn(move || {

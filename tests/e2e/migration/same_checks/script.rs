@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
@@ -15,6 +15,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use socket2::SockRef;
+
+use crate::support::echo::listen_on;
 
 /// What the server does next on a connection. After the last act it reads until the client closes
 /// the connection.
@@ -78,9 +80,7 @@ impl Server {
             records: Mutex::default(),
         });
         for (machine, port) in places {
-            let listener = machine
-                .namespace()
-                .within(move || TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)))?;
+            let listener = listen_on(machine, (Ipv4Addr::UNSPECIFIED, port))?;
             let server = Arc::clone(&server);
             thread::spawn(move || {
                 while let Ok((stream, client)) = listener.accept() {
