@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ClientPlan, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV6};
 use socket2::{Domain, Socket, Type};
 
-use crate::support::active_cluster::{Cluster, ECHO_PORT, config, echo};
+use crate::support::active_cluster::{ECHO_PORT, config, echo};
 use crate::support::edit::{Edit, toml};
 use crate::support::firewall::save_rules;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -17,7 +17,7 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker, on_hub};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300)
@@ -71,7 +71,8 @@ fn only_a_power_off_ends_connections_with_bird(sandbox: Sandbox) -> Outcome {
 /// program.
 fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     let nodes: usize = std::env::var("CHINTHE_NODES").map_or(Ok(3), |count| count.parse())?;
-    let Some(cluster) = Cluster::prepare(sandbox, nodes, speaker, mtu, "active = 'all'")? else {
+    let Some(cluster) = Cluster::behind_router(sandbox, nodes, speaker, mtu, "active = 'all'")?
+    else {
         return Ok(());
     };
     let lab = &cluster.lab;
@@ -104,7 +105,7 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     };
     continue_all("the start")?;
 
-    cluster.node(nodes).start()?;
+    cluster.ha(nodes).start()?;
     cluster.await_shares(&all)?;
     continue_all("a join")?;
     cluster.tell(1, "drain --node ha1")?;
@@ -135,10 +136,10 @@ fn changes(sandbox: Sandbox, speaker: Option<Speaker>, mtu: u32) -> Outcome {
     if cluster.is_routed {
         racks::silence(2)?;
     } else {
-        cluster.node(2).machine().unplug()?;
+        cluster.ha(2).machine().unplug()?;
     }
     let died_at = Instant::now();
-    cluster.node(2).power_off()?;
+    cluster.ha(2).power_off()?;
     cluster.await_shares(&without(2))?;
     let recovered_at = Instant::now();
     lab.wait_for("more answers", WAIT_TIMEOUT, || {
@@ -169,7 +170,7 @@ fn by_source_each_client_has_one_node_and_the_change_ends_no_connection(
     sandbox: Sandbox,
 ) -> Outcome {
     const CONNECTIONS: usize = 6;
-    let Some(cluster) = Cluster::start(sandbox, None)? else {
+    let Some(cluster) = Cluster::start_active(sandbox, None)? else {
         return Ok(());
     };
     let mut open = cluster.connect(30)?;
@@ -241,7 +242,7 @@ fn by_source_each_client_has_one_node_and_the_change_ends_no_connection(
 fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewall(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, None)? else {
+    let Some(cluster) = Cluster::start_active(sandbox, None)? else {
         return Ok(());
     };
     let monitor = cluster.lab.arp_monitor(VIP)?;
@@ -294,7 +295,7 @@ fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewal
         monitor.doubles()
     );
     assert_eq!(
-        cluster.node(2).metric("chinthe_vip_share{vip=\"vi_1\"}")?,
+        cluster.ha(2).metric("chinthe_vip_share{vip=\"vi_1\"}")?,
         Some(1.0 / 3.0)
     );
     assert!(
@@ -304,7 +305,7 @@ fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewal
     );
     assert!(
         cluster
-            .node(2)
+            .ha(2)
             .get("/")?
             .contains("ha1 33 %, ha2 33 %, ha3 33 %")
     );
@@ -312,10 +313,10 @@ fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewal
 }
 
 fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, None)? else {
+    let Some(cluster) = Cluster::start_active(sandbox, None)? else {
         return Ok(());
     };
-    let ha3 = cluster.node(3);
+    let ha3 = cluster.ha(3);
     let doctor = |status| {
         ha3.command()
             .args(["doctor", "--node", "ha3", "--config"])
@@ -339,7 +340,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
         .wait_for("the node's doctor to report it", WAIT_TIMEOUT, is_named)?;
     let is_degraded = || {
         cluster
-            .node(1)
+            .ha(1)
             .command()
             .arg("status")
             .exit_with(&[3])
@@ -393,7 +394,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
     ] {
         let run = |script: &str| {
             cluster
-                .node(number)
+                .ha(number)
                 .machine()
                 .command("sh")
                 .args(["-ec", script])
@@ -409,7 +410,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
         cluster.connect(30)?;
         cluster.await_problem(finding)?;
         run(repair)?;
-        host::load_firewall(cluster.node(number))?;
+        host::load_firewall(cluster.ha(number))?;
         cluster.await_shares(&[1, 2, 3])?;
         cluster.await_well()?;
     }
@@ -419,7 +420,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
 fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
+    let Some(cluster) = Cluster::start_active(sandbox, Some(Speaker::Bird))? else {
         return Ok(());
     };
     cluster.await_well()?;
@@ -445,20 +446,20 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
         ),
     ] {
         cluster
-            .node(3)
+            .ha(3)
             .machine()
             .command("nft")
             .arg(format!("insert rule inet firewall input {rule} drop"))
             .succeed()?;
         cluster.await_problem(finding)?;
         cluster.await_shares(shares)?;
-        host::load_firewall(cluster.node(3))?;
+        host::load_firewall(cluster.ha(3))?;
         cluster.await_shares(&[1, 2, 3])?;
         cluster.await_well()?;
     }
 
     let switch_sessions = |nodes: &[usize], word: &str| {
-        let birdc = |node| cluster.node(node).machine().command("birdc");
+        let birdc = |node| cluster.ha(node).machine().command("birdc");
         nodes.iter().try_for_each(|node| {
             birdc(*node)
                 .args(["-s", "/run/chinthe/bird.ctl", word, "all"])
@@ -497,7 +498,7 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
 }
 
 fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, None)? else {
+    let Some(cluster) = Cluster::start_active(sandbox, None)? else {
         return Ok(());
     };
     let open = cluster.connect(40)?;
@@ -523,12 +524,12 @@ fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> 
 fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
+    let Some(cluster) = Cluster::start_active(sandbox, Some(Speaker::Bird))? else {
         return Ok(());
     };
     let lab = &cluster.lab;
-    let ha1 = cluster.node(1);
-    let ha2 = cluster.node(2);
+    let ha1 = cluster.ha(1);
+    let ha2 = cluster.ha(2);
     cluster.await_well()?;
     ha2.command()
         .args(["doctor", "--node", "ha2", "--config"])
@@ -592,9 +593,9 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
     lab.wait_for("the connections to end", WAIT_TIMEOUT, are_closed)?;
 
     for node in [2, 1] {
-        cluster.node(node).stop_daemon()?;
+        cluster.ha(node).stop_daemon()?;
         cluster.await_shares(&[3 - node, 3])?;
-        cluster.node(node).cont()?;
+        cluster.ha(node).cont()?;
         cluster.await_shares(&[1, 2, 3])?;
     }
     ha2.kill9_both()?;
@@ -626,7 +627,7 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
 }
 
 fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::prepare(sandbox, 3, Some(Speaker::Bird), 1500, "")? else {
+    let Some(cluster) = Cluster::behind_router(sandbox, 3, Some(Speaker::Bird), 1500, "")? else {
         return Ok(());
     };
     let lab = &cluster.lab;
@@ -648,13 +649,13 @@ fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: San
     cluster.await_well()?;
     let is_checked = || {
         cluster
-            .node(1)
+            .ha(1)
             .status()
             .is_ok_and(|status| status["vips"][0]["path_checks"].is_object())
     };
     lab.wait_for("a path check", WAIT_TIMEOUT, is_checked)?;
     cluster
-        .node(1)
+        .ha(1)
         .machine()
         .command("birdc")
         .args(["-s", "/run/chinthe/bird.ctl", "down"])
@@ -675,7 +676,7 @@ fn one_holder_with_a_route_keeps_its_connections_when_the_vip_moves(sandbox: San
 }
 
 fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> Outcome {
-    let Some(cluster) = Cluster::start(sandbox, Some(Speaker::Bird))? else {
+    let Some(cluster) = Cluster::start_active(sandbox, Some(Speaker::Bird))? else {
         return Ok(());
     };
     let open = cluster.connect(20)?;

@@ -13,13 +13,13 @@ use std::process::Child;
 use chinthe_lab::{Node, Sandbox, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::active_cluster::{Cluster, config};
+use crate::support::active_cluster::{BehindRouter, config};
 use crate::support::echo::{listen_on, serve_each};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker};
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 use crate::support::servers::run;
 use crate::support::tls::{Connector, Stream};
 
@@ -120,7 +120,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     }
     let pem = sandbox.directory().join("www.pem");
     let tls = Connector::with_new_certificate(&pem).map_err(|error| error.to_string())?;
-    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, "")? else {
+    let Some(cluster) = Cluster::behind_router(sandbox, 3, speaker, 1500, "")? else {
         return Ok(());
     };
     let lab = &cluster.lab;
@@ -160,7 +160,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
         let result = echo(&mut open);
         Ok(result.map_err(|error| format!("after {after}: {error}"))?)
     };
-    cluster.node(3).start()?;
+    cluster.ha(3).start()?;
     continue_all("a join", &[1, 2, 3])?;
     for (node, others) in [(1, [2, 3]), (2, [1, 3]), (3, [1, 2])] {
         cluster.tell(1, &format!("drain --node ha{node}"))?;
@@ -182,11 +182,11 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     continue_all("reloads and upgrades", &[1, 2, 3])?;
 
     cluster.await_holder(1)?;
-    set_health(cluster.node(1), 1)?;
+    set_health(cluster.ha(1), 1)?;
     continue_all("a failed check on the holder", &[2, 3])?;
-    set_health(cluster.node(3), 1)?;
+    set_health(cluster.ha(3), 1)?;
     continue_all("another failed check", &[2])?;
-    set_health(cluster.node(2), 1)?;
+    set_health(cluster.ha(2), 1)?;
     continue_all("a failed check on all nodes", &[1, 2, 3])?;
     lab.nodes()
         .iter()
@@ -210,7 +210,7 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
     await_counts(&cluster, &count_by_node(&open))?;
 
     // The nodes have counted these connections, so they have also listed them for each other.
-    let dead = cluster.node(1);
+    let dead = cluster.ha(1);
     if cluster.is_routed {
         racks::silence(1)?;
     }
@@ -228,8 +228,8 @@ fn changes(sandbox: Sandbox, server: &Server, speaker: Option<Speaker>) -> Outco
 }
 
 /// Waits until status, page and metrics of ha2 show these connections at `local_ports`.
-fn await_counts(cluster: &Cluster, counts: &BTreeMap<String, usize>) -> Outcome {
-    let ha2 = cluster.node(2);
+fn await_counts(cluster: &Cluster<BehindRouter>, counts: &BTreeMap<String, usize>) -> Outcome {
+    let ha2 = cluster.ha(2);
     let texts = counts.iter().map(|(node, open)| format!("{node} {open}"));
     let text = texts.collect::<Vec<_>>().join(", ");
     cluster.lab.wait_for(&text, WAIT_TIMEOUT, || {
@@ -273,7 +273,7 @@ fn start_server(node: &Node, server: &Server, log: &Path) -> Result<Child, Box<d
 }
 
 /// Lets web1 accept HTTP upgrades. The threads end with the test.
-fn serve_tunnels(cluster: &Cluster) -> Outcome {
+fn serve_tunnels(cluster: &Cluster<BehindRouter>) -> Outcome {
     let web1 = cluster.lab.machine("web1")?;
     let listener = listen_on(web1, "0.0.0.0:9443")?;
     serve_each(listener, |mut stream| {
@@ -302,7 +302,7 @@ fn read_node(stream: &mut impl Read) -> io::Result<String> {
 
 /// Opens tunnels, over IPv4 and IPv6 in turn.
 fn connect(
-    cluster: &Cluster,
+    cluster: &Cluster<BehindRouter>,
     tls: &Connector,
     count: usize,
 ) -> Result<Vec<Tunnel>, Box<dyn Error>> {

@@ -16,7 +16,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, FAILOVER, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, FAILOVER, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait)
@@ -52,8 +52,8 @@ pub(super) const TESTS: &[Test] = &[
 
 const CONNECTIONS: usize = 20;
 
-fn start(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
-    Ok(Scene::of(
+fn start(sandbox: Sandbox) -> Result<Cluster, Box<dyn std::error::Error>> {
+    Ok(Cluster::of(
         scene::default_cluster(sandbox).config(ConfigSource::Proxied),
     )?)
 }
@@ -188,7 +188,7 @@ fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
     Ok(())
 }
 
-fn await_progress(scene: &Scene, all: &[Sessions]) -> Outcome {
+fn await_progress(scene: &Cluster, all: &[Sessions]) -> Outcome {
     let since = Instant::now();
     let have_progressed = || {
         all.iter()
@@ -220,7 +220,7 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
         )?;
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let reload = |text: &str| -> Outcome {
         for node in scene.lab.nodes() {
             fs::write(node.config(), text)?;
@@ -241,8 +241,9 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
         crate::support::host::flush_neighbours(machine)?;
     }
     await_progress(&scene, &all)?;
-    all.into_iter()
-        .for_each(|sessions| _ = assert_all_survive(sessions));
+    for sessions in all {
+        assert_all_survive(sessions);
+    }
     scene.assert_one_answerer();
     for node in scene.lab.nodes() {
         scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
@@ -302,22 +303,22 @@ fn no_new_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Ou
 }
 
 fn no_forwarded_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Outcome {
-    move_under_load(Scene::of(
+    move_under_load(Cluster::of(
         scene::default_cluster(sandbox).config(ConfigSource::Kernel),
     )?)
 }
 
 fn a_forwarded_connection_that_is_half_open_at_a_move_continues(sandbox: Sandbox) -> Outcome {
-    let mut scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
-    scene.client.finish();
+    let mut scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    scene.parts.client.finish();
     move_while_half_open(&scene)
 }
 
 fn a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
-    scene.client.finish();
+    let mut scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    scene.parts.client.finish();
     let client = scene.lab.machine("client")?.namespace();
     client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
     // The two connections get different backends.
@@ -332,7 +333,7 @@ fn a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_po
 
 /// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't
 /// begin the connection again.
-fn move_while_half_open(scene: &Scene) -> Outcome {
+fn move_while_half_open(scene: &Cluster) -> Outcome {
     let nft =
         |name: &str, rules: &str| scene.lab.machine(name)?.command("nft").arg(rules).succeed();
     let drop_syn = "table ip test { chain input { type filter hook prerouting priority -400; \
@@ -371,7 +372,7 @@ fn move_while_half_open(scene: &Scene) -> Outcome {
 const SHORTEST_RETRANSMISSION: Duration = Duration::from_millis(200);
 
 /// The number of packets that the client has sent again.
-fn count_repeated_packets(scene: &Scene) -> Result<u64, Box<dyn std::error::Error>> {
+fn count_repeated_packets(scene: &Cluster) -> Result<u64, Box<dyn std::error::Error>> {
     let arguments = [
         "--ignore",
         "--noupdate",
@@ -391,8 +392,8 @@ fn count_repeated_packets(scene: &Scene) -> Result<u64, Box<dyn std::error::Erro
         .ok_or("nstat has no such counter")?)
 }
 
-fn move_under_load(mut scene: Scene) -> Outcome {
-    scene.client = scene.lab.client(ClientPlan {
+fn move_under_load(mut scene: Cluster) -> Outcome {
+    scene.parts.client = scene.lab.client(ClientPlan {
         interval: Duration::from_millis(2),
         ..ClientPlan::of(TARGET)
     })?;
@@ -401,7 +402,7 @@ fn move_under_load(mut scene: Scene) -> Outcome {
     for next in ["ha2", "ha1"].repeat(50) {
         scene.moves_within(FAILOVER, next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
-    scene.client.finish();
+    scene.parts.client.finish();
     let tally = scene.client.total();
     let exchanges = scene.client.exchanges(began);
     let longest = exchanges
@@ -429,7 +430,7 @@ fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(
     sandbox: Sandbox,
 ) -> Outcome {
     let mut scene = start(sandbox)?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let client = scene.lab.machine("client")?.namespace();
     client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
     let connect = || client.within(|| TcpStream::connect(TARGET));
@@ -440,7 +441,7 @@ fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(
     assert_is_answered(open)
 }
 
-fn move_without_client(scene: &Scene, to: &str) -> Outcome {
+fn move_without_client(scene: &Cluster, to: &str) -> Outcome {
     let before = scene.arp_monitor.announcements(to);
     tell(&scene.lab, &["move", "vi_1", to])?;
     let has_moved = || {

@@ -13,7 +13,7 @@ use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, holds_within};
+use chinthe_lab::{Lab, Machine, Node, Sandbox, holds_within};
 use chinthe_privileged::probes::has_ring_expressions;
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::SockRef;
@@ -24,7 +24,7 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program as _;
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -159,7 +159,7 @@ fn run_row(sandbox: Sandbox, host: Host) -> Outcome {
     }
     let kernel_has_ring = has_ring_expressions()?;
     let has_ring = kernel_has_ring && host != Host::PortFilter;
-    let mut cluster = Cluster::start(sandbox, host)?;
+    let mut cluster = Cluster::<Row>::start(sandbox, host)?;
     let is_chinthe = cluster.keepalived.is_none();
     let cause = if kernel_has_ring {
         "no test packet"
@@ -213,8 +213,8 @@ fn run_row(sandbox: Sandbox, host: Host) -> Outcome {
     Ok(())
 }
 
-struct Cluster {
-    lab: Lab,
+/// The kind of host of one row of the table, and its programs.
+struct Row {
     host: Host,
     /// For each node the listeners of the [`PROGRAMS`]. That of the proxy is on its backend.
     listeners: Vec<[TcpListener; 4]>,
@@ -225,12 +225,10 @@ struct Cluster {
 /// For each machine and program: the fates of a client that sends, and of one that only waits.
 type Fates = Vec<((&'static str, Program), [Fate; 2])>;
 
-impl Cluster {
+impl Cluster<Row> {
     /// Returns when ha1 holds the VIP.
     fn start(sandbox: Sandbox, host: Host) -> Result<Self, Box<dyn Error>> {
-        let builder = scene::default_cluster(sandbox)
-            .backends(4)
-            .config(ConfigSource::Text(CONFIG.into()));
+        let builder = scene::with_file(sandbox, CONFIG).backends(4);
         let lab = builder.without_daemons().start()?;
         match host {
             Host::PortFilter => drop(Command::new("nft").arg(PORT_FILTER).succeed()?),
@@ -254,18 +252,18 @@ impl Cluster {
                 listen(container, Program::Published)?,
             ]);
         }
-        let mut cluster = Self {
-            lab,
+        let parts = Row {
             host,
             listeners,
             keepalived: None,
         };
+        let mut cluster = Self { parts, lab };
         let lab = &cluster.lab;
         if env::var("CHINTHE_TABLE").is_ok_and(|name| name == "keepalived") {
             lab.nodes()
                 .iter()
                 .try_for_each(|node| start_haproxy(lab, node))?;
-            cluster.keepalived = Some(start_keepalived(lab, "ha1", "101")?);
+            cluster.parts.keepalived = Some(start_keepalived(lab, "ha1", "101")?);
             cluster.await_holder("ha1")?;
             start_keepalived(lab, "ha2", "100")?;
         } else {
@@ -284,10 +282,7 @@ impl Cluster {
             let addresses = ip(node.machine(), "address show dev eth1").unwrap_or_default();
             addresses.contains(&format!(" {VIP}/")) == (node.name() == name)
         };
-        let holds = || self.lab.nodes().iter().all(is_right);
-        Ok(self
-            .lab
-            .wait_for(&format!("{name} to hold the VIP"), WAIT_TIMEOUT, holds)?)
+        self.await_all(&format!("{name} to hold the VIP"), is_right)
     }
 
     /// The clients' machines, each with all programs.
@@ -369,7 +364,7 @@ impl Cluster {
     /// Returns when the holder is the one that follows from the event.
     fn cause(&mut self, event: Event) -> Outcome {
         let ha1 = self.lab.node("ha1")?;
-        match (event, &mut self.keepalived) {
+        match (event, &mut self.parts.keepalived) {
             (Event::Drain, None) => drop(ha1.command().args(["drain", "--node", "ha1"]).succeed()?),
             (Event::Failback, None) => {
                 drop(ha1.command().args(["ready", "--node", "ha1"]).succeed()?);

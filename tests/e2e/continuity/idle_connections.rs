@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET_IPV6, holds_within, is_emulated};
+use chinthe_lab::{Lab, Node, Sandbox, TARGET_IPV6, holds_within, is_emulated};
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::support::forwarded::timeouts;
@@ -121,9 +121,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
          check.type = 'none'\npath_check = false\n\
          backend = [{{ name = 'ipv4', address = '192.168.56.11:{PORT}' }}, {{ name = 'ipv6', address = '[fd56::11]:{PORT}' }}]"
     );
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config))
-        .start()?;
+    let lab = scene::with_file(sandbox, config).start()?;
     await_slowly(&lab, "the start", || {
         holds(&lab, "ha1") && lab.nodes().iter().all(scene::is_ready)
     })?;

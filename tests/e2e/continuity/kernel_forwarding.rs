@@ -22,7 +22,7 @@ use crate::support::host;
 use crate::support::problems::await_problem;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
@@ -73,8 +73,8 @@ const CONNECTIONS: usize = 20;
 /// after 0.4 s more.
 const LONGEST_STALL: Duration = Duration::from_secs(2);
 
-fn start(sandbox: Sandbox, nodes: usize) -> Result<Scene, Box<dyn std::error::Error>> {
-    Ok(Scene::of(
+fn start(sandbox: Sandbox, nodes: usize) -> Result<Cluster, Box<dyn std::error::Error>> {
+    Ok(Cluster::of(
         scene::default_cluster(sandbox)
             .nodes(nodes)
             .config(ConfigSource::Kernel),
@@ -110,7 +110,7 @@ fn a_connection_continues_after_a_power_off_with_the_file_of_the_guide(
     }
     let page = include_str!("../../../config/guide/connections.md");
     let file = guide::block(page, "## Keep connections when a node dies", "toml");
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(file.into())))?;
+    let scene = Cluster::of(scene::with_file(sandbox, file))?;
     let client = scene.lab.machine("client")?;
     let mut stream = client
         .namespace()
@@ -216,7 +216,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         )?;
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
@@ -320,7 +320,7 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
 
 fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
@@ -403,12 +403,12 @@ fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sand
 fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
     let mut scene = start(sandbox, 2)?;
     // The other node may have served the first requests.
-    scene.client.finish();
-    scene.client = scene.lab.client(scene::requests_to(TARGET))?;
+    scene.parts.client.finish();
+    scene.parts.client = scene.lab.client(scene::requests_to(TARGET))?;
     scene.lab.wait_for("some answers", WAIT_TIMEOUT, || {
         scene.client.total().answered() > 100
     })?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let tally = scene.client.total();
     let one = tally.answers["web1"];
     let two = tally.answers["web2"];
@@ -557,12 +557,12 @@ fn a_rule_that_translates_first_and_a_backend_on_a_node_are_named(sandbox: Sandb
 fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = Scene::of(
+    let mut scene = Cluster::of(
         scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Proxied),
     )?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let lab = &scene.lab;
     let ha1 = scene.node("ha1")?;
     // Without a firewall the kernel tracks no connections, until the forwarder adds its rules.
@@ -605,10 +605,10 @@ fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
 fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandbox) -> Outcome {
     let service = "[[service]]\nname = 'closing'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene = Scene::of(
-        scene::default_cluster(sandbox)
-            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
-    )?;
+    let scene = Cluster::of(scene::with_file(
+        sandbox,
+        format!("{DEFAULT_CONFIG}{service}"),
+    ))?;
     let web1 = scene.lab.machine("web1")?;
     let client = scene.lab.machine("client")?;
     // A reset does not end TIME_WAIT then.
@@ -639,13 +639,13 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
 }
 
 /// Starts two nodes that forward port 81 to one backend, which returns what it receives.
-fn start_with_echo(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
+fn start_with_echo(sandbox: Sandbox) -> Result<Cluster, Box<dyn std::error::Error>> {
     let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene = Scene::of(
-        scene::default_cluster(sandbox)
-            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
-    )?;
+    let scene = Cluster::of(scene::with_file(
+        sandbox,
+        format!("{DEFAULT_CONFIG}{service}"),
+    ))?;
     let web1 = scene.lab.machine("web1")?;
     let listener = listen_on(web1, (Ipv4Addr::UNSPECIFIED, 81))?;
     serve_echo(listener);

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, TARGET_IPV6, holds_within};
+use chinthe_lab::{Machine, Node, Sandbox, TARGET_IPV6, holds_within};
 use socket2::{Domain, Socket, Type};
 
 use crate::support::edit::Edit;
@@ -18,7 +18,7 @@ use crate::support::host;
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, has_vip, holder};
+use crate::support::scene::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT, has_vip, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
@@ -56,9 +56,8 @@ const ON_VIP: u16 = 5001;
 const BOTH_PORTS: &str = "local_ports = [5000, 5001]\n";
 const FIRST_PORT: &str = "local_ports = [5000]\n";
 
-/// Nodes with a VIP for both IP versions, and the listeners of their programs.
-struct Cluster {
-    lab: Lab,
+/// The programs of nodes whose VIP has both IP versions.
+struct Programs {
     /// For each node: the listener for all addresses, and those for the VIP's two addresses.
     listeners: Vec<[TcpListener; 3]>,
 }
@@ -69,7 +68,7 @@ struct Connection {
     server: TcpStream,
 }
 
-impl Cluster {
+impl Cluster<Programs> {
     /// Returns when only ha1 has the VIP.
     fn start(sandbox: Sandbox, nodes: usize, options: &str) -> Result<Self, Box<dyn Error>> {
         let cluster = Self::prepare(sandbox, nodes, options)?;
@@ -89,10 +88,9 @@ impl Cluster {
              priority = {{ ha1 = 110 }}\npreempt_damping = false\n{options}"
         );
         install(CHINTHE)?;
-        let builder = scene::default_cluster(sandbox)
+        let builder = scene::with_file(sandbox, text)
             .program(INSTALLED)
-            .nodes(nodes)
-            .config(ConfigSource::Text(text));
+            .nodes(nodes);
         let lab = builder.without_daemons().start()?;
         let mut listeners = Vec::new();
         for node in lab.nodes() {
@@ -108,35 +106,16 @@ impl Cluster {
             };
             listeners.push(node.machine().namespace().within(all)?);
         }
-        Ok(Self { lab, listeners })
-    }
-
-    fn await_holder(&self, name: &str) -> Outcome {
-        let is_reported = || {
-            self.lab
-                .nodes()
-                .iter()
-                .all(|node| holder(node).as_deref() == Some(name))
-        };
-        Ok(self.lab.wait_for(
-            &format!("{name} to hold the VIP"),
-            WAIT_TIMEOUT,
-            is_reported,
-        )?)
+        let parts = Programs { listeners };
+        Ok(Self { parts, lab })
     }
 
     /// Also waits until no other node drains.
     fn await_only(&self, name: &str) -> Outcome {
-        self.await_holder(name)?;
-        let is_alone = || {
-            self.lab
-                .nodes()
-                .iter()
-                .all(|node| has_vip(node.machine()) == (node.name() == name))
-        };
-        Ok(self
-            .lab
-            .wait_for("the end of the draining", WAIT_TIMEOUT, is_alone)?)
+        self.await_reported_holder(name)?;
+        self.await_all("the end of the draining", |node| {
+            has_vip(node.machine()) == (node.name() == name)
+        })
     }
 
     /// Waits until all nodes give new connections to exactly these nodes.
@@ -146,9 +125,7 @@ impl Cluster {
             let shares = status["vips"][0]["shares"].as_object();
             shares.is_some_and(|shares| shares.keys().eq(names))
         };
-        let all_agree = || self.lab.nodes().iter().all(agrees);
-        self.lab
-            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, all_agree)?;
+        self.await_all(&format!("shares for {names:?}"), agrees)?;
         await_spreading(&self.lab, names)
     }
 
@@ -164,11 +141,6 @@ impl Cluster {
             WAIT_TIMEOUT,
             is_shown,
         )?)
-    }
-
-    fn move_to(&self, name: &str) -> Outcome {
-        tell(&self.lab, &["move", "vi_1", name])?;
-        self.await_holder(name)
     }
 
     /// Opens four connections from a machine: over both IP versions to both programs. The node with
@@ -267,12 +239,12 @@ fn assert_reset_on_both_ends(connections: &[Connection]) {
 fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(
     sandbox: Sandbox,
 ) -> Outcome {
-    let cluster = Cluster::start(sandbox, 3, BOTH_PORTS)?;
+    let cluster = Cluster::<Programs>::start(sandbox, 3, BOTH_PORTS)?;
     let ha2 = cluster.lab.node("ha2")?;
     let mut open = cluster.connect("client", 1)?;
     open.extend(cluster.connect("ha1", 1)?);
     let on_new_holder = cluster.connect("ha2", 1)?;
-    cluster.move_to("ha2")?;
+    cluster.move_vip("ha2")?;
     assert_reset(&on_new_holder);
     assert_continue(&open);
     cluster.await_count("ha1", open.len())?;
@@ -284,20 +256,21 @@ fn they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them(
         assert_continue(&open);
     }
     assert!(upgrade.wait()?.success());
-    cluster.move_to("ha3")?;
+    cluster.move_vip("ha3")?;
     open.extend(cluster.connect("client", 3)?);
     assert_continue(&open);
-    cluster.move_to("ha1")?;
+    cluster.move_vip("ha1")?;
     assert_continue(&open);
     drop(open);
     cluster.await_only("ha1")
 }
 
 fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandbox) -> Outcome {
-    let cluster = Cluster::start(sandbox, 2, &format!("{BOTH_PORTS}drain_timeout = '1s'"))?;
+    let cluster =
+        Cluster::<Programs>::start(sandbox, 2, &format!("{BOTH_PORTS}drain_timeout = '1s'"))?;
     let mut open = cluster.connect("client", 1)?;
     open.extend(cluster.connect("ha1", 1)?);
-    cluster.move_to("ha2")?;
+    cluster.move_vip("ha2")?;
     assert_reset(&open);
     cluster.await_only("ha2")?;
 
@@ -308,7 +281,7 @@ fn they_get_a_reset_at_the_drain_timeout_and_when_the_daemon_dies(sandbox: Sandb
     )?;
     ha2.command().arg("reload").succeed()?;
     let open = cluster.connect("client", 2)?;
-    cluster.move_to("ha1")?;
+    cluster.move_vip("ha1")?;
     assert_continue(&open);
     ha2.kill9_daemon()?;
     assert_reset(&open);
@@ -320,7 +293,7 @@ fn a_failed_check_resets_only_those_at_other_ports_also_without_a_successor(
 ) -> Outcome {
     let check =
         "track = [{ check = 'role' }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
-    let cluster = Cluster::start(sandbox, 2, &format!("{FIRST_PORT}{check}"))?;
+    let cluster = Cluster::<Programs>::start(sandbox, 2, &format!("{FIRST_PORT}{check}"))?;
     for (number, name) in [(1, "ha1"), (2, "ha2")] {
         cluster.await_only(name)?;
         let node = cluster.lab.node(name)?;
@@ -340,21 +313,12 @@ fn a_failed_check_resets_only_those_at_other_ports_also_without_a_successor(
             Some(ErrorKind::ConnectionRefused)
         );
     }
-    let is_gone = || {
-        cluster
-            .lab
-            .nodes()
-            .iter()
-            .all(|node| !has_vip(node.machine()))
-    };
-    Ok(cluster
-        .lab
-        .wait_for("no node to have the VIP", WAIT_TIMEOUT, is_gone)?)
+    cluster.await_all("no node to have the VIP", |node| !has_vip(node.machine()))
 }
 
 fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox) -> Outcome {
     let options = "track = [{ check = 'role', weight = -20 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
-    let cluster = Cluster::start(sandbox, 2, options)?;
+    let cluster = Cluster::<Programs>::start(sandbox, 2, options)?;
     let open = cluster.connect("client", 1)?;
     for (name, priority) in [("ha2", 80), ("ha1", 90)] {
         let node = cluster.lab.node(name)?;
@@ -376,7 +340,7 @@ fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox
 fn those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies(
     sandbox: Sandbox,
 ) -> Outcome {
-    let cluster = Cluster::start(sandbox, 2, "")?;
+    let cluster = Cluster::<Programs>::start(sandbox, 2, "")?;
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
     let open = cluster.connect("client", 1)?;
@@ -403,7 +367,7 @@ fn those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies(
 }
 
 fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: Sandbox) -> Outcome {
-    let cluster = Cluster::start(sandbox, 2, FIRST_PORT)?;
+    let cluster = Cluster::<Programs>::start(sandbox, 2, FIRST_PORT)?;
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
     let open = cluster.connect("client", 1)?;
@@ -435,15 +399,15 @@ fn a_drain_prints_their_number_on_any_node_and_can_wait_for_their_end(sandbox: S
 
 fn with_active_all_those_at_other_ports_stay_only_on_the_holder(sandbox: Sandbox) -> Outcome {
     let options = format!("active = 'all'\n{FIRST_PORT}drain_timeout = '1s'");
-    let cluster = Cluster::prepare(sandbox, 2, &options)?;
-    cluster.await_holder("ha1")?;
+    let cluster = Cluster::<Programs>::prepare(sandbox, 2, &options)?;
+    cluster.await_reported_holder("ha1")?;
     // Only the holder has a share while the other node is drained.
     tell(&cluster.lab, &["drain", "--node", "ha2"])?;
     cluster.await_shares(&["ha1"])?;
     let open = cluster.connect("client", 1)?;
     tell(&cluster.lab, &["ready", "--node", "ha2"])?;
     cluster.await_shares(&["ha1", "ha2"])?;
-    cluster.move_to("ha2")?;
+    cluster.move_vip("ha2")?;
     assert_reset_on_both_ends(&open[2..]);
 
     // The former holder still has a share, so `drain_timeout` doesn't apply.
@@ -455,10 +419,11 @@ fn with_active_all_those_at_other_ports_stay_only_on_the_holder(sandbox: Sandbox
 
 fn with_active_all_a_failed_check_takes_the_share_and_leaves_the_vip(sandbox: Sandbox) -> Outcome {
     let check = "track = [{ check = 'role', weight = -1 }]\n[[check]]\nname = 'role'\nfile = '/run/chinthe/role'";
-    let cluster = Cluster::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}{check}"))?;
+    let cluster =
+        Cluster::<Programs>::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}{check}"))?;
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
-    cluster.await_holder("ha1")?;
+    cluster.await_reported_holder("ha1")?;
     cluster.await_shares(&["ha1", "ha2"])?;
 
     set_check(ha2, 1)?;
@@ -480,10 +445,11 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let cluster = Cluster::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}"))?;
+    let cluster =
+        Cluster::<Programs>::prepare(sandbox, 2, &format!("active = 'all'\n{BOTH_PORTS}"))?;
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
-    cluster.await_holder("ha1")?;
+    cluster.await_reported_holder("ha1")?;
     cluster.await_shares(&["ha1", "ha2"])?;
     let await_status = |code, text: &str| {
         let status = || ha1.command().arg("status").exit_with(&[code]);
@@ -527,10 +493,10 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
 fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restart(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut cluster = Cluster::start(sandbox, 2, BOTH_PORTS)?;
-    let [_on_all, on_vip, _on_ipv6] = cluster.listeners.remove(0);
+    let mut cluster = Cluster::<Programs>::start(sandbox, 2, BOTH_PORTS)?;
+    let [_on_all, on_vip, _on_ipv6] = cluster.parts.listeners.remove(0);
     drop(on_vip);
-    cluster.await_holder("ha2")?;
+    cluster.await_reported_holder("ha2")?;
     await_listed(
         &cluster.lab,
         "ha2",
@@ -543,14 +509,14 @@ fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restar
         .machine("ha1")?
         .namespace()
         .within(|| listen(VIP, ON_VIP))?;
-    cluster.await_holder("ha1")?;
+    cluster.await_reported_holder("ha1")?;
     await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
     sandbox: Sandbox,
 ) -> Outcome {
-    let cluster = Cluster::start(sandbox, 2, "")?;
+    let cluster = Cluster::<Programs>::start(sandbox, 2, "")?;
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
     let await_takeover = || {
@@ -605,7 +571,7 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
 fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> Outcome {
     let client = "192.168.56.100";
     let other = "192.168.56.11";
-    let cluster = Cluster::start(
+    let cluster = Cluster::<Programs>::start(
         sandbox,
         2,
         &format!("{BOTH_PORTS}routes = [{{ to = 'default', via = '{client}', metric = 50 }}]"),
@@ -615,7 +581,7 @@ fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> O
     ip(&format!("route add default via {other} metric 100"))?;
     let rules = ip("rule")?;
     let open = cluster.connect("client", 1)?;
-    cluster.move_to("ha2")?;
+    cluster.move_vip("ha2")?;
     // The host's route to the client's subnet is more specific.
     assert_continue(&open);
     assert!(!ip(&format!("route get {other} from {VIP}"))?.contains("via"));

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
+use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
@@ -203,9 +203,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     install(CHINTHE)?;
-    let builder = scene::default_cluster(sandbox)
-        .program(INSTALLED)
-        .config(ConfigSource::Text(CONFIG.into()));
+    let builder = scene::with_file(sandbox, CONFIG).program(INSTALLED);
     let lab = &builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let arp_monitor = lab.arp_monitor(VIP)?;
@@ -268,7 +266,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
         (format!("{name}.conf"), text)
     });
     let imported = chinthe_import::import(&files, &[], "")?;
-    let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(imported.toml));
+    let builder = scene::with_file(sandbox, imported.toml);
     let lab = builder.without_daemons().start()?;
     for node in lab.nodes() {
         let file = node.machine().run_directory().join("mosquitto.conf");

@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox, holds_within};
+use chinthe_lab::{Machine, Node, Sandbox, holds_within};
 use socket2::{Domain, Socket, Type};
 
 use crate::support::echo::{ask_within, listen_on, serve_number, serve_udp};
@@ -18,8 +18,8 @@ use crate::support::host;
 use crate::support::nftables::await_rest;
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::reload::{change, file, tell};
-use crate::support::scene::{self, WAIT_TIMEOUT, has_address, holder};
+use crate::support::reload::{change, file};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, has_address, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(with_one_holder_each_state_treats_clients_as_specified).rewrites_packets(),
@@ -112,11 +112,12 @@ struct Open {
     at_other_ports: Vec<TcpStream>,
 }
 
-struct Cluster(Lab);
+/// The cluster of this file. Its servers need no handles.
+struct OwnSubnets;
 
-impl Cluster {
+impl Cluster<OwnSubnets> {
     fn start(sandbox: Sandbox) -> Result<Self> {
-        let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(CONFIG.into()));
+        let builder = scene::with_file(sandbox, CONFIG);
         let lab = builder.without_daemons().start()?;
         let client = lab.machine("client")?;
         run(
@@ -153,9 +154,12 @@ impl Cluster {
             serve(machine, OTHER, move |_| number)?;
             serve_datagrams(machine, number)?;
         }
-        let cluster = Self(lab);
+        let cluster = Self {
+            parts: OwnSubnets,
+            lab,
+        };
         cluster.connect_container()?;
-        for node in cluster.0.nodes() {
+        for node in cluster.lab.nodes() {
             node.start()?;
             host::open(node, &[format!("th dport {{ {LOCAL}, {OTHER} }}")])?;
         }
@@ -164,7 +168,7 @@ impl Cluster {
     }
 
     fn connect_container(&self) -> Outcome {
-        let container = self.0.machine("web2")?;
+        let container = self.lab.machine("web2")?;
         let mut process = container.command("sleep").arg("60").spawn()?;
         let link = format!(
             "ip link add docker0 type veth peer name inner netns {}",
@@ -188,33 +192,23 @@ impl Cluster {
     }
 
     fn ha1(&self) -> &Node {
-        &self.0.nodes()[0]
-    }
-
-    fn await_holder(&self, name: &str) -> Outcome {
-        let agree = || {
-            self.0
-                .nodes()
-                .iter()
-                .all(|node| holder(node).as_deref() == Some(name))
-        };
-        Ok(self.0.wait_for("the holder", WAIT_TIMEOUT, agree)?)
+        &self.lab.nodes()[0]
     }
 
     /// Waits until this node holds the VIP, and the other one has neither its addresses nor closed ports.
     fn await_only(&self, name: &str) -> Outcome {
-        let node = self.0.node(name)?;
+        let node = self.lab.node(name)?;
         let is_right = |other: &Node| {
             VIPS.iter()
                 .all(|vip| has_address(other.machine(), *vip) == (other.name() == name))
         };
         let is_alone = || {
-            self.0.nodes().iter().all(is_right)
+            self.lab.nodes().iter().all(is_right)
                 && holder(node).as_deref() == Some(name)
                 && !self.has_closed_ports()
         };
         Ok(self
-            .0
+            .lab
             .wait_for("a single node with the VIP", WAIT_TIMEOUT, is_alone)?)
     }
 
@@ -231,18 +225,11 @@ impl Cluster {
                 .as_object()
                 .is_some_and(|shares| shares.len() == count)
         };
-        Ok(self.0.wait_for("the shares", WAIT_TIMEOUT, || {
-            self.0.nodes().iter().all(agrees)
-        })?)
-    }
-
-    fn move_to(&self, name: &str) -> Outcome {
-        tell(&self.0, &["move", "vi_1", name])?;
-        self.await_holder(name)
+        self.await_all("the shares", agrees)
     }
 
     fn reload(&self, path: &str, value: &str) -> Outcome {
-        for node in self.0.nodes().iter().rev() {
+        for node in self.lab.nodes().iter().rev() {
             change(node, &file(node)?.with(path, toml(value)))?;
         }
         Ok(())
@@ -269,7 +256,7 @@ impl Cluster {
             let mut in_time =
                 std::iter::repeat_with(attempt).take_while(|_| Instant::now() < deadline);
             let attempts = || in_time.find_map(io::Result::transpose).transpose();
-            let stream = self.0.machine(from)?.namespace().within(attempts)?;
+            let stream = self.lab.machine(from)?.namespace().within(attempts)?;
             open.push(stream.ok_or(format!("ha{node} gets no client with the TTL {ttl}"))?);
         }
         Ok(open)
@@ -305,7 +292,7 @@ impl Cluster {
             .into_iter()
             .flat_map(|from| VIPS.map(|vip| (from, vip)))
         {
-            let machine = self.0.machine(from)?;
+            let machine = self.lab.machine(from)?;
             for port in served {
                 let reply = ask(machine, Type::STREAM, (vip, *port), WAIT_TIMEOUT)?;
                 assert_eq!(
@@ -326,7 +313,7 @@ impl Cluster {
         } = *state;
         let is_holding = name == HOLDING.name;
         let ha1 = self.ha1().machine();
-        let client = self.0.machine("client")?;
+        let client = self.lab.machine("client")?;
         self.assert_own_clients(state, &[SERVICE, LOCAL])?;
         if is_holding || is_hidden {
             assert_continue(&self.connect_from_vip()?);
@@ -471,13 +458,13 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let cluster = Cluster::start(sandbox)?;
+    let cluster = Cluster::<OwnSubnets>::start(sandbox)?;
     let ha1 = cluster.ha1();
     cluster.assert_state(&HOLDING)?;
     let mut open = cluster.open()?;
 
     ha1.machine().unplug()?;
-    cluster.0.wait_for("the pause", WAIT_TIMEOUT, || {
+    cluster.lab.wait_for("the pause", WAIT_TIMEOUT, || {
         holder(ha1).as_deref() != Some("ha1") && cluster.has_closed_ports()
     })?;
     cluster.assert_own_clients(
@@ -492,7 +479,7 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
     assert_continue(&open.lasting);
     assert_continue(&open.at_other_ports);
 
-    cluster.move_to("ha2")?;
+    cluster.move_vip("ha2")?;
     assert_reset(&open.at_other_ports);
     cluster.assert_state(&HIDDEN)?;
     assert_continue(&open.lasting);
@@ -503,13 +490,13 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
     cluster.assert_state(&ABSENT)?;
 
     let stranded = cluster.connect("ha1", LOCAL, 2, 64)?;
-    cluster.move_to("ha1")?;
+    cluster.move_vip("ha1")?;
     assert_reset(&stranded);
     let open = cluster.open()?;
     ha1.stop_daemon()?;
     cluster.await_only("ha2")?;
     cluster.assert_state(&ABSENT)?;
-    await_rest(&cluster.0, Duration::from_secs(2))?;
+    await_rest(&cluster.lab, Duration::from_secs(2))?;
     ha1.cont()?;
     assert_reset(&open.at_other_ports);
     let (of_programs, of_service) = open.lasting.split_at(2 * VIPS.len());
@@ -528,7 +515,7 @@ fn a_node_that_serves_a_share_treats_clients_as_specified(sandbox: Sandbox) -> O
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let cluster = Cluster::start(sandbox)?;
+    let cluster = Cluster::<OwnSubnets>::start(sandbox)?;
     let stranded = cluster.connect("ha2", LOCAL, 1, 64)?;
     cluster.reload("vip.0.active", "'all'")?;
     assert_reset(&stranded);
@@ -540,7 +527,7 @@ fn a_node_that_serves_a_share_treats_clients_as_specified(sandbox: Sandbox) -> O
     }
 
     let open = cluster.open()?;
-    cluster.move_to("ha2")?;
+    cluster.move_vip("ha2")?;
     assert_reset(&open.at_other_ports);
     cluster.assert_state(&HIDDEN)?;
     assert_continue(&open.lasting);
@@ -549,7 +536,7 @@ fn a_node_that_serves_a_share_treats_clients_as_specified(sandbox: Sandbox) -> O
     cluster.reload("vip.0.local_ports", "[5001]")?;
     assert_reset(&at_former_port);
 
-    run(cluster.0.machine("ha2")?, "ip link set eth1 mtu 1400")?;
+    run(cluster.lab.machine("ha2")?, "ip link set eth1 mtu 1400")?;
     cluster.await_shares(1)?;
-    await_problem(&cluster.0, "ha1", "path_fails", &["MTU, 1500 bytes"])
+    await_problem(&cluster.lab, "ha1", "path_fails", &["MTU, 1500 bytes"])
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Node, Sandbox, holds_within};
 
-use crate::support::active_cluster::{Cluster, ECHO_PORT};
+use crate::support::active_cluster::ECHO_PORT;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::racks::on_hub;
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_get_a_reset_behind_a_stateful_firewall),
@@ -42,7 +42,7 @@ fn power_off(sandbox: Sandbox, options: &str, dead: usize) -> Outcome {
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let Some(cluster) = Cluster::prepare(sandbox, 3, None, 1500, options)? else {
+    let Some(cluster) = Cluster::behind_router(sandbox, 3, None, 1500, options)? else {
         return Ok(());
     };
     on_hub(ROUTER)?;
@@ -90,7 +90,7 @@ fn power_off(sandbox: Sandbox, options: &str, dead: usize) -> Outcome {
     assert!(!holds_within(Duration::from_secs(10), || count_ended() > 0));
 
     let filter = format!("( sport = {ECHO_PORT} or sport = {LOCAL_PORT} )");
-    let mut list = cluster.node(dead).machine().command("ss");
+    let mut list = cluster.ha(dead).machine().command("ss");
     let output = list
         .args(["-Htn", "state", "established", &filter])
         .output()?;
@@ -98,7 +98,7 @@ fn power_off(sandbox: Sandbox, options: &str, dead: usize) -> Outcome {
     assert!(on_dead_node >= 250, "{on_dead_node}");
 
     let died_at = Instant::now();
-    cluster.node(dead).power_off()?;
+    cluster.ha(dead).power_off()?;
     cluster
         .lab
         .wait_for("the resets", WAIT_TIMEOUT, || count_ended() >= on_dead_node)?;

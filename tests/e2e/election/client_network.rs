@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{Client, ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{Client, Lab, LabError, Sandbox};
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -24,10 +24,7 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
     let text = DEFAULT_CONFIG
         .with("vip.0.address", VIP.to_string())
         .with("vip.0.interface", INTERFACE);
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     let client = lab.machine("client")?;
     client.cut_off(true)?;
     client.add_address(Ipv4Addr::new(10, 9, 0, 50), 24)?;

@@ -6,7 +6,7 @@ use chinthe_lab::{Lab, Node, Sandbox};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_knows_the_reasons_of_all_nodes).long(),
@@ -69,7 +69,7 @@ fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
 }
 
 fn the_second_node_of_the_explanation_takes_over(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3))?;
     let ha2 = scene.node("ha2")?;
     ha2.command().args(["move", "vi_1", "ha3"]).succeed()?;
     let has_order = |text: String| {

@@ -2,13 +2,11 @@
 
 use std::time::Instant;
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{Lab, LabError, Sandbox};
 
-use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
-    self, BELOW_HANG_TIMEOUT, CHINTHE, FAILOVER, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip,
-    sum,
+    self, BELOW_HANG_TIMEOUT, Cluster, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT, has_vip, sum,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -23,19 +21,19 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_removed_interface_moves_the_vip).long(),
 ];
 
-fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    Scene::of(scene::default_cluster(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
+fn start(sandbox: Sandbox) -> Result<Cluster, LabError> {
+    Cluster::of(scene::default_cluster(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
 }
 
 /// Restores ha1 and waits until it holds the VIP. Only requests that were in flight may fail.
 fn comes_home(
-    mut scene: Scene,
+    mut scene: Cluster,
     bring_back: impl FnOnce(&Lab) -> Result<(), LabError>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let began = Instant::now();
     scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", bring_back)?;
     scene.await_home()?;
-    scene.client.finish();
+    scene.parts.client.finish();
     scene.assert_only_in_flight_failed(began);
     scene.assert_one_answerer();
     scene.await_drained()?;
@@ -57,9 +55,9 @@ fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcom
         &["to=\"active\"", "cause=\"resignation\""],
     )?;
     assert!(resigned > 0.0, "its word is what moved the VIP");
-    scene.client.finish();
+    scene.parts.client.finish();
     scene.assert_only_in_flight_failed(began);
-    scene.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
+    scene.parts.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
     comes_home(scene, |lab| lab.node("ha1")?.start())
 }
 
@@ -85,11 +83,9 @@ fn a_pulled_cable_moves_the_vip(sandbox: Sandbox) -> Outcome {
 }
 
 fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outcome {
-    let text = cluster::file(&["192.168.56.21", "192.168.56.22"], "100ms", "");
-    let builder = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .config(ConfigSource::Text(text));
-    let mut scene = Scene::of(builder.hang_timeout(LONG_HANG_TIMEOUT))?;
+    let text = scene::file(&["192.168.56.21", "192.168.56.22"], "100ms", "");
+    let builder = scene::with_file(sandbox, text);
+    let mut scene = Cluster::of(builder.hang_timeout(LONG_HANG_TIMEOUT))?;
     for _ in 0..3 {
         scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
             lab.machine("ha1")?.unplug()
@@ -112,9 +108,9 @@ fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outco
         // The kernel of ha1 now sends old advertisements, from before ha1 noticed the missing
         // cable.
         assert!(taken()? <= before, "ha2 let go of it, and took it back");
-        scene.client.finish();
+        scene.parts.client.finish();
         scene.assert_only_in_flight_failed(began);
-        scene.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
+        scene.parts.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
         scene.await_home()?;
     }
     scene.assert_one_answerer();
@@ -164,7 +160,7 @@ fn a_holder_that_loses_its_backends_silently_hands_over(sandbox: Sandbox) -> Out
 }
 
 fn the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::with_short_hang_timeout(sandbox))?;
+    let scene = Cluster::of(scene::with_short_hang_timeout(sandbox))?;
     scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
     assert!(has_vip(scene.lab.machine("ha1")?), "its lease runs on");
     comes_home(scene, |lab| lab.node("ha1")?.start())

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
 use crate::support::harness::{Outcome, Test, endurance, test_fn};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, sum};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, sum};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(a_holder_at_full_load_misses_no_advertisement)
     .within(Duration::from_secs(900))
@@ -33,7 +33,7 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     for node in lab.nodes() {
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let before = transitions(&scene)?;
 
     let received = Arc::new(AtomicU64::new(0));
@@ -64,7 +64,7 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
 }
 
 /// The number of transitions of the VIP on each node.
-fn transitions(scene: &Scene) -> Result<Vec<f64>, Box<dyn std::error::Error>> {
+fn transitions(scene: &Cluster) -> Result<Vec<f64>, Box<dyn std::error::Error>> {
     let of = |node| Ok(sum(node, "chinthe_vip_transitions_total", &[])?);
     scene.lab.nodes().iter().map(of).collect()
 }

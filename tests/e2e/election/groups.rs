@@ -2,12 +2,12 @@
 
 use std::net::Ipv4Addr;
 
-use chinthe_lab::{ConfigSource, Sandbox};
+use chinthe_lab::Sandbox;
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, has_address};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     two_vips_on_two_interfaces_move_together_for_every_reason
@@ -21,16 +21,13 @@ fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -
         "name = 'vi_2'\naddress = '{INNER}'\ninterface = 'eth2'\npriority = {{ ha2 = 200 }}"
     );
     let text = format!("{DEFAULT_CONFIG}[[vip]]\n{second}").with_options("vip.*", "group = 'web'");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     for (host, node) in (1..).zip(lab.nodes()) {
         node.machine()
             .add_second_network("eth2", Ipv4Addr::new(10, 7, 0, host))?;
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let both_on = |name| {
         scene.await_holder(name, WAIT_TIMEOUT)?;
         let machine = scene.lab.machine(name)?;

@@ -7,7 +7,7 @@ use chinthe_lab::{Node, Sandbox, TARGET};
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::reload::tell;
-use crate::support::scene::{self, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot).long(),
@@ -40,18 +40,18 @@ fn a_move_only_loses_requests_in_flight_and_can_be_ended(sandbox: Sandbox) -> Ou
         words.contains("\"target\":{\"vip\":\"vi_1\"},\"holder\":\"ha2\""),
         "{words}"
     );
-    scene.client.finish();
+    scene.parts.client.finish();
     scene.assert_only_in_flight_failed(began);
-    scene.client = scene.lab.client(scene::requests_to(TARGET))?;
+    scene.parts.client = scene.lab.client(scene::requests_to(TARGET))?;
     let (began, _) = scene.moves_to("ha1", |lab| tell(lab, &["move", "vi_1", "--home"]))?;
-    scene.client.finish();
+    scene.parts.client.finish();
     scene.assert_only_in_flight_failed(began);
     scene.assert_one_answerer();
     Ok(())
 }
 
 fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3))?;
     // The commands run on a node that is neither the old nor the new holder.
     let ha3 = scene.node("ha3")?;
     assert_eq!(

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{Lab, LabError, Node, Sandbox, TARGET};
 
-use crate::support::cluster::{SEED, file, members};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, backend, holder, sum};
+use crate::support::scene::{
+    self, Cluster, SEED, VIP, WAIT_TIMEOUT, backend, file, holder, members, sum,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_keeps_the_vip_until_it_has_lost_its_last_backend),
@@ -21,21 +22,13 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const INTERVAL_TEXT: &str = "500ms";
 
 /// Starts nodes with one seed. Returns when `first` holds the VIP and all health views are known.
-fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Scene, LabError> {
+fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Cluster, LabError> {
     let priority = toml(&format!("{{ {first} = 110 }}"));
     let text = file(&[SEED], INTERVAL_TEXT, "").with("vip.0.priority", priority);
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(nodes)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).nodes(nodes).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     let client = lab.client(scene::requests_to(TARGET))?;
-    let scene = Scene {
-        client,
-        arp_monitor,
-        lab,
-    };
+    let scene = Cluster::observed(client, arp_monitor, lab);
     scene.await_holder(first, WAIT_TIMEOUT)?;
     for node in scene.lab.nodes() {
         for web in ["web1", "web2"] {

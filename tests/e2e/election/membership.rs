@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 
-use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT, holder, sum};
+use crate::support::scene::{self, Cluster, SEED, VIP, WAIT_TIMEOUT, file, holder, members, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_joins_through_another_member_while_the_seed_is_dead),
@@ -28,20 +27,18 @@ const ROUNDS: f64 = 50.0;
 /// A lab with one seed, without running daemons.
 fn by_one_seed(sandbox: Sandbox, nodes: usize) -> Builder {
     let text = file(&[SEED], "500ms", "");
-    Lab::builder(sandbox)
-        .program(CHINTHE)
+    scene::with_file(sandbox, text)
         .nodes(nodes)
-        .config(ConfigSource::Text(text))
         .without_daemons()
 }
 
 /// Starts the first `count` nodes and waits until each one knows all others.
-fn start_first(count: usize, builder: Builder) -> Result<Scene, LabError> {
+fn start_first(count: usize, builder: Builder) -> Result<Cluster, LabError> {
     let lab = builder.start()?;
     let nodes = &lab.nodes()[..count];
     nodes.iter().try_for_each(Node::start)?;
     await_all(&lab, nodes)?;
-    Scene::watch(lab)
+    Cluster::watch(lab)
 }
 
 /// Waits until each of `nodes` sees exactly these nodes as alive, and the same holder.

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, holds_within};
+use chinthe_lab::{ClientPlan, Lab, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::support::echo::listen_on;
@@ -17,7 +17,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, sum};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
@@ -54,9 +54,7 @@ backend = [{ name = 'web1', address = '192.168.56.11:53' }]
 
 /// Starts two nodes, and waits until the backup has checked all services.
 fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text([DEFAULT_CONFIG, SERVICES].concat()))
-        .start()?;
+    let lab = scene::with_file(sandbox, [DEFAULT_CONFIG, SERVICES].concat()).start()?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("three path checks", WAIT_TIMEOUT, || {
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 2.5)
@@ -68,7 +66,7 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
 fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Scene::watch(start(sandbox)?)?;
+    let scene = Cluster::watch(start(sandbox)?)?;
     let ha2 = scene.node("ha2")?;
     scene
         .lab
@@ -115,7 +113,7 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
 }
 
 fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::watch(start(sandbox)?)?;
+    let scene = Cluster::watch(start(sandbox)?)?;
     let holds = || {
         scene
             .node("ha2")
@@ -301,9 +299,7 @@ fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(
 ) -> Outcome {
     let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text([DEFAULT_CONFIG, service].concat()))
-        .start()?;
+    let lab = scene::with_file(sandbox, [DEFAULT_CONFIG, service].concat()).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;
     await_problem(

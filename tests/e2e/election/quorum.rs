@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
+use chinthe_lab::{Lab, LabError, Sandbox};
 
-use crate::support::cluster::{SEED, file};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload;
 use crate::support::scene::{
-    self, BELOW_HANG_TIMEOUT, LEASE, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip, holder,
+    self, BELOW_HANG_TIMEOUT, Cluster, LEASE, LONG_HANG_TIMEOUT, SEED, WAIT_TIMEOUT, file, has_vip,
+    holder,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -27,14 +27,10 @@ const MAJORITY: &str = r#"quorum = "majority"
 nodes = { ha1 = "192.168.56.21", ha2 = "192.168.56.22", ha3 = "192.168.56.23" }
 "#;
 
-fn start(sandbox: Sandbox, more: &str) -> Result<Scene, LabError> {
+fn start(sandbox: Sandbox, more: &str) -> Result<Cluster, LabError> {
     let seeds = [SEED, "192.168.56.22", "192.168.56.23"];
     let text = file(&seeds, "500ms", &format!("{MAJORITY}{more}"));
-    Scene::of(
-        scene::default_cluster(sandbox)
-            .nodes(3)
-            .config(ConfigSource::Text(text)),
-    )
+    Cluster::of(scene::with_file(sandbox, text).nodes(3))
 }
 
 /// Drops all unicast packets between ha1 and the other nodes, or restores them.

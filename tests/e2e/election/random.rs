@@ -61,7 +61,7 @@ const PATH_STEPS: usize = 1;
 /// What can happen to a node: name, kind, beginning, and end. A new row changes the steps of every
 /// seed.
 #[rustfmt::skip]
-#[allow(clippy::redundant_closure_for_method_calls, reason = "a method is not general enough over the lifetime of `Cluster`")]
+#[allow(clippy::redundant_closure_for_method_calls, reason = "a method is not general enough over the lifetime of `Run`")]
 const ACTIONS: &[Action] = &[
     Action("move", Kind::Command, |c, n| c.spawn(n, &["move", "v1", n.name()]), |c, _| c.insist(&["move", "v1", "--home"])),
     Action("drain node", Kind::Command, |c, n| c.spawn(n, &["drain", "--node", n.name()]), |c, n| c.insist(&["ready", "--node", n.name()])),
@@ -93,7 +93,7 @@ const ACTIONS: &[Action] = &[
 
 struct Action(&'static str, Kind, Effect, Effect);
 
-type Effect = fn(&mut Cluster<'_>, &Node) -> Outcome;
+type Effect = fn(&mut Run<'_>, &Node) -> Outcome;
 
 const NOTHING: Effect = |_, _| Ok(());
 const THAW: Effect = |_, node| signal(node, &ROLES, Signal::CONT);
@@ -154,25 +154,24 @@ fn the_cluster_recovers_from_commands_and_faults_in_pairs(sandbox: Sandbox) -> O
     let lab = builder
         .config(ConfigSource::Text(settings.text()))
         .start()?;
-    let mut cluster = Cluster::watch(&lab, settings)?;
+    let mut run = Run::watch(&lab, settings)?;
     for number in 1..=steps {
         let step = Step::choose(&mut random);
         eprintln!(
             "{} seed {seed}, step {number}: {step}",
             jiff::Timestamp::now()
         );
-        cluster.perform(&step).map_err(|error| {
+        run.perform(&step).map_err(|error| {
             format!("seed {seed}, step {number} ({step}): {error}\nhint: CHINTHE_SEED={seed} CHINTHE_STEPS={number} repeats it")
         })?;
     }
     for number in
         1..=env::var("CHINTHE_PATH_STEPS").map_or(Ok(PATH_STEPS), |steps| steps.parse())?
     {
-        cluster
-            .break_path(&mut random)
+        run.break_path(&mut random)
             .map_err(|error| format!("seed {seed}, path step {number}: {error}"))?;
     }
-    Ok(cluster
+    Ok(run
         .stop_all()
         .map_err(|error| format!("seed {seed}, at the stop: {error}"))?)
 }
@@ -348,8 +347,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// The cluster under test, with the state of the current step.
-struct Cluster<'a> {
+/// The run of one seed, with the state of the current step.
+struct Run<'a> {
     lab: &'a Lab,
     settings: Settings,
     arp_monitors: Vec<ArpMonitor>,
@@ -366,10 +365,10 @@ struct Cluster<'a> {
     busy: Vec<Busy>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> Run<'a> {
     /// Returns when the cluster works.
     fn watch(lab: &'a Lab, settings: Settings) -> Result<Self, Box<dyn Error>> {
-        let cluster = Self {
+        let run = Self {
             lab,
             settings,
             arp_monitors: VIPS
@@ -383,8 +382,8 @@ impl<'a> Cluster<'a> {
             forwarded: Vec::new(),
             busy: Vec::new(),
         };
-        cluster.check_service(&cluster.start_clients()?)?;
-        Ok(cluster)
+        run.check_service(&run.start_clients()?)?;
+        Ok(run)
     }
 
     fn perform(&mut self, step: &Step) -> Outcome {

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
-use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, WAIT_TIMEOUT};
+use crate::support::scene::{self, SEED, WAIT_TIMEOUT, file};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move
@@ -81,10 +80,7 @@ fn moved(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) ->
 }
 
 fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
-        .nodes(3)
-        .config(ConfigSource::Text(text()))
-        .start()?;
+    let lab = scene::with_file(sandbox, text()).nodes(3).start()?;
     let thirds = [("ha1", 2), ("ha2", 2), ("ha3", 2)];
     let before = await_shares(&lab, &thirds)?;
     let ha1 = lab.node("ha1")?;

@@ -13,7 +13,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
 use crate::support::reload::tell;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_that_hangs_loses_its_weight),
@@ -34,7 +34,7 @@ fn config(check: &str, weight: i16) -> String {
 
 /// Waits for the priorities of ha1 and ha2, and for the holder. A node that can't hold the VIP
 /// has 0.
-fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabError> {
+fn expect(scene: &Cluster, holder: &str, priorities: [u8; 2]) -> Result<(), LabError> {
     for (node, priority) in scene.lab.nodes().iter().zip(priorities) {
         scene.lab.wait_for(
             &format!("priority {priority} on {}", node.name()),
@@ -54,8 +54,7 @@ fn expect(scene: &Scene, holder: &str, priorities: [u8; 2]) -> Result<(), LabErr
 
 fn a_command_that_hangs_loses_its_weight(sandbox: Sandbox) -> Outcome {
     let check = "command = ['sh', '-c', '[ ! -e /run/chinthe/hang ] || sleep 100']\ninterval = '500ms'\nfall = 1";
-    let scene =
-        Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config(check, 2))))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config(check, 2)))?;
     expect(&scene, "ha1", [103, 102])?;
     fs::write(scene.lab.machine("ha1")?.run_directory().join("hang"), "")?;
     Ok(expect(&scene, "ha2", [101, 102])?)
@@ -88,7 +87,7 @@ fn a_program_that_binds_only_the_vip_fails_its_check_without_an_outage(
 fn a_move_counts_only_while_the_program_runs_on_its_destination(sandbox: Sandbox) -> Outcome {
     let check = "type = 'tcp'\nport = 8080\ninterval = '200ms'\ntimeout = '2s'";
     let text = config(check, 60).with_options("vip.0", "local_ports = [8080]");
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, text))?;
     let start_program = |name| -> Result<TcpListener, Box<dyn Error>> {
         let namespace = scene.lab.machine(name)?.namespace();
         Ok(namespace.within(|| TcpListener::bind("0.0.0.0:8080"))?)
@@ -121,7 +120,7 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
     sandbox: Sandbox,
 ) -> Outcome {
     let text = |weight| config("interface = 'eth2'", weight);
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text(-10))))?;
+    let scene = Cluster::of(scene::with_file(sandbox, text(-10)))?;
     expect(&scene, "ha1", [91, 90])?;
     for node in scene.lab.nodes() {
         node.machine().add_interface("eth2")?;
@@ -155,7 +154,7 @@ fn an_interface_without_a_link_lowers_the_priority_or_excludes_the_node(
 
 fn the_number_in_a_file_multiplies_the_weight(sandbox: Sandbox) -> Outcome {
     let text = config("file = '/run/chinthe/number'", 2);
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, text))?;
     expect(&scene, "ha1", [101, 100])?;
     for (node, number, holder, priorities) in [
         ("ha2", 5, "ha2", [101, 110]),

@@ -6,9 +6,8 @@ use std::os::unix::fs::symlink;
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use chinthe_lab::{Lab, Node, Sandbox};
 
-use crate::support::cluster::members;
 use crate::support::edit::{Edit, toml};
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -16,7 +15,8 @@ use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload;
 use crate::support::scene::{
-    self, CHINTHE, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, Scene, WAIT_TIMEOUT, has_vip,
+    self, CHINTHE, Cluster, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT, has_vip,
+    members,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -51,11 +51,11 @@ fn with_majority(file: &str) -> String {
 }
 
 /// Starts ha1 to ha3 in a lab with five machines.
-fn start(sandbox: Sandbox, file: String) -> Result<Scene, Box<dyn std::error::Error>> {
-    let builder = scene::default_cluster(sandbox).config(ConfigSource::Text(file));
+fn start(sandbox: Sandbox, file: String) -> Result<Cluster, Box<dyn std::error::Error>> {
+    let builder = scene::with_file(sandbox, file);
     let lab = builder.nodes(5).without_daemons().start()?;
     lab.nodes()[..3].iter().try_for_each(Node::start)?;
-    Ok(Scene::watch(lab)?)
+    Ok(Cluster::watch(lab)?)
 }
 
 /// The commands below a heading of the guide.

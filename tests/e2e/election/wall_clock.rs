@@ -12,7 +12,7 @@ use chinthe_lab::{LabError, Machine, Node, Sandbox, holds_within};
 use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, backend, sum, transitions};
+use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, backend, sum, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_step_of_an_hour_in_either_direction_moves_nothing),
@@ -68,7 +68,7 @@ pub(crate) fn library() -> Option<String> {
 }
 
 /// A running cluster whose nodes have clocks of their own. `None` if `libfaketime` is missing.
-fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Scene>, Box<dyn Error>> {
+fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Cluster>, Box<dyn Error>> {
     let Some(library) = library() else {
         if harness::peers_are_required() {
             return Err("libfaketime is missing".into());
@@ -87,7 +87,7 @@ fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Scene>, Box<dyn Err
         set(node.machine(), ahead)?;
         node.start()?;
     }
-    Ok(Some(Scene::watch(lab)?))
+    Ok(Some(Cluster::watch(lab)?))
 }
 
 fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) -> Outcome {

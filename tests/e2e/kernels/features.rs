@@ -13,7 +13,7 @@ use crate::support::forwarded;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks),
@@ -88,13 +88,13 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
 }
 
 /// One node, and a connection that its kernel forwards to a server that echoes.
-fn connect(sandbox: Sandbox) -> Result<(Scene, TcpStream), Box<dyn Error>> {
-    let mut scene = Scene::of(
+fn connect(sandbox: Sandbox) -> Result<(Cluster, TcpStream), Box<dyn Error>> {
+    let mut scene = Cluster::of(
         scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Kernel),
     )?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let stream = forwarded::connect(&scene.lab, (VIP, SESSIONS_PORT).into())?;
     Ok((scene, stream))
 }

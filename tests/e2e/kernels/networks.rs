@@ -11,7 +11,7 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::on_hub;
 use crate::support::reload::tell;
-use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip, transitions};
+use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_vip, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back).long(),
@@ -54,15 +54,15 @@ fn prepare(
 }
 
 /// Starts the daemons, and opens connections.
-fn start(lab: Lab) -> Result<(Scene, Sessions), LabError> {
+fn start(lab: Lab) -> Result<(Cluster, Sessions), LabError> {
     lab.nodes().iter().try_for_each(Node::start)?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.await_progress(&sessions)?;
     Ok((scene, sessions))
 }
 
-fn await_replicas(scene: &Scene) -> Outcome {
+fn await_replicas(scene: &Cluster) -> Outcome {
     let ha2 = scene.node("ha2")?;
     let replicas = || ha2.metric("chinthe_forwarding_copies").ok().flatten();
     Ok(scene.lab.wait_for("the replicas", WAIT_TIMEOUT, || {

@@ -8,14 +8,14 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use chinthe_import::import;
-use chinthe_lab::{ClientPlan, ConfigSource, Lab, Sandbox, TARGET, holds_within};
+use chinthe_lab::{ClientPlan, Lab, Sandbox, TARGET, holds_within};
 use chinthe_wire::vrrp::{Advertisement, PROTOCOL};
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, Socket, Type};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_address, is_ready};
+use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(with_the_tutorials_files_at_most_two_requests_fail_each_way),
@@ -97,7 +97,7 @@ fn with_old_pair(
     sandbox: Sandbox,
     changes: &[(&str, &str)],
     target: SocketAddr,
-    steps: impl FnOnce(&Scene, [OldPair; 2]) -> Outcome,
+    steps: impl FnOnce(&Cluster, [OldPair; 2]) -> Outcome,
 ) -> Outcome {
     if ["keepalived", "haproxy"]
         .iter()
@@ -121,9 +121,8 @@ fn with_old_pair(
             .toml
             .replace("# vrrp", "vrrp"),
     ));
-    let lab = scene::default_cluster(sandbox)
+    let lab = scene::with_file(sandbox, text)
         .nodes(3)
-        .config(ConfigSource::Text(text))
         .without_daemons()
         .start()?;
     // The section `global` needs users and directories of the host.
@@ -148,17 +147,10 @@ fn with_old_pair(
     lab.wait_for("the client to be served", WAIT_TIMEOUT, || {
         client.first_answer().is_some()
     })?;
-    steps(
-        &Scene {
-            client,
-            arp_monitor,
-            lab,
-        },
-        old,
-    )
+    steps(&Cluster::observed(client, arp_monitor, lab), old)
 }
 
-fn start_chinthe(scene: &Scene, name: &str) -> Outcome {
+fn start_chinthe(scene: &Cluster, name: &str) -> Outcome {
     let node = scene.node(name)?;
     node.start()?;
     Ok(scene
@@ -166,13 +158,13 @@ fn start_chinthe(scene: &Scene, name: &str) -> Outcome {
         .wait_for("chinthe to be ready", WAIT_TIMEOUT, || is_ready(node))?)
 }
 
-fn stop_chinthe(scene: &Scene, name: &str) -> Outcome {
+fn stop_chinthe(scene: &Cluster, name: &str) -> Outcome {
     scene.node(name)?.terminate()?;
     Ok(scene.node(name)?.wait_exit(WAIT_TIMEOUT).map(drop)?)
 }
 
 /// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
-fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
+fn adopt(scene: &Cluster, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
     let text = scene
         .node(node)?
         .command()
@@ -184,7 +176,7 @@ fn adopt(scene: &Scene, node: &str, options: &[&str], status: i32, part: &str) -
 }
 
 /// The failed requests since `began`, after all that have started until now have had their time.
-fn count_failed(scene: &Scene, began: Instant) -> Result<u64, Box<dyn Error>> {
+fn count_failed(scene: &Cluster, began: Instant) -> Result<u64, Box<dyn Error>> {
     let over_at = Instant::now() + Duration::from_millis(1100);
     scene
         .lab
@@ -211,7 +203,7 @@ fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr
     })
 }
 
-fn migrate(scene: &Scene, [first, second]: [OldPair; 2], target: SocketAddr) -> Outcome {
+fn migrate(scene: &Cluster, [first, second]: [OldPair; 2], target: SocketAddr) -> Outcome {
     second.stop()?;
     start_chinthe(scene, "ha2")?;
     await_only_on(scene, "ha1", target)?;
@@ -222,7 +214,7 @@ fn migrate(scene: &Scene, [first, second]: [OldPair; 2], target: SocketAddr) -> 
     Ok(scene.await_home()?)
 }
 
-fn migrate_back(scene: &Scene, target: SocketAddr) -> Outcome {
+fn migrate_back(scene: &Cluster, target: SocketAddr) -> Outcome {
     adopt(
         scene,
         "ha1",
@@ -240,7 +232,7 @@ fn migrate_back(scene: &Scene, target: SocketAddr) -> Outcome {
     await_only_on(scene, "ha1", target)
 }
 
-fn await_only_on(scene: &Scene, name: &str, target: SocketAddr) -> Outcome {
+fn await_only_on(scene: &Cluster, name: &str, target: SocketAddr) -> Outcome {
     let is_right = || {
         scene
             .lab
@@ -358,7 +350,7 @@ fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sand
 
 /// It can cross chinthe's first advertisement. The BACKUP then expects the next one after
 /// keepalived's interval (RFC 9568 section 6.4.2).
-fn send_last_advertisement_of_ha1(scene: &Scene) -> Outcome {
+fn send_last_advertisement_of_ha1(scene: &Cluster) -> Outcome {
     let ha1 = scene.lab.machine("ha1")?;
     let ha2 = scene.lab.machine("ha2")?;
     let advertisement = Advertisement {

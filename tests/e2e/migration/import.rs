@@ -1,9 +1,9 @@
 //! Clusters whose configuration is an import of keepalived's and haproxy's files.
 
-use chinthe_lab::{ConfigSource, Sandbox};
+use chinthe_lab::Sandbox;
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, Scene};
+use crate::support::scene::{self, Cluster};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_backend
@@ -60,7 +60,6 @@ fn ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_b
     let haproxy = [("haproxy.cfg".to_owned(), HAPROXY.to_owned())];
     let imported = chinthe_import::import(&keepalived, &haproxy, "")?;
     // Returns when ha1 holds the VIP and serves the client.
-    Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(imported.toml)))?
-        .assert_one_answerer();
+    Cluster::of(scene::with_file(sandbox, imported.toml))?.assert_one_answerer();
     Ok(())
 }

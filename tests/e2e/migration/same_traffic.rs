@@ -13,12 +13,12 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use chinthe_lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::Sandbox;
 use socket2::{Domain, SockRef, Socket, Type};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, is_ready, sum};
+use crate::support::scene::{self, CHINTHE, WAIT_TIMEOUT, is_ready, sum};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[test_fn!(clients_and_backends_see_the_same_as_with_haproxy)];
@@ -30,7 +30,7 @@ type Seen = io::Result<String>;
 type Scenario = (
     &'static str,
     &'static str,
-    fn(&Stage<'_>) -> Seen,
+    fn(&Service<'_>) -> Seen,
     &'static str,
 );
 
@@ -121,31 +121,31 @@ const SCENARIOS: &[Scenario] = &[
     (
         "accept-v1",
         "EXPECT; A send-proxy",
-        |stage| pass_on(stage, IPV6),
+        |service| pass_on(service, IPV6),
         r"PROXY TCP6 2001:db8::1 ::2 3 4\r\ndata end",
     ),
     (
         "accept-v2",
         "EXPECT; A send-proxy",
-        |stage| pass_on(stage, BINARY),
+        |service| pass_on(service, BINARY),
         r"PROXY TCP4 10.0.0.1 10.0.0.2 3 4\r\ndata end",
     ),
     (
         "accept-unknown",
         "EXPECT; A send-proxy",
-        |stage| pass_on(stage, b"PROXY UNKNOWN\r\n"),
+        |service| pass_on(service, b"PROXY UNKNOWN\r\n"),
         r"PROXY TCP4 127.0.0.9 127.0.0.1 8020 8020\r\ndata end",
     ),
     (
         "not-listed",
         "tcp-request connection expect-proxy layer4 if { src 10.0.0.5 }; A",
-        |stage| pass_on(stage, IPV6),
+        |service| pass_on(service, IPV6),
         r"PROXY TCP6 2001:db8::1 ::2 3 4\r\ndata end",
     ),
     (
         "malformed",
         "EXPECT; A",
-        |stage| answers(stage, &[b"GET / HTTP/1.0\r\n\r\n", IPV6]),
+        |service| answers(service, &[b"GET / HTTP/1.0\r\n\r\n", IPV6]),
         "refused a",
     ),
     (
@@ -157,7 +157,7 @@ const SCENARIOS: &[Scenario] = &[
     (
         "allow",
         "EXPECT; tcp-request session reject unless { src 10.0.0.0/8 }; A",
-        |stage| answers(stage, &[BINARY, IPV6]),
+        |service| answers(service, &[BINARY, IPV6]),
         "a refused",
     ),
     (
@@ -219,10 +219,7 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
     }
     let imported = chinthe_import::import(&[], &[("haproxy.cfg".into(), haproxy_cfg()?)], "ha1")?;
     assert!(imported.is_complete(), "{:#?}", imported.report);
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .backends(1)
-        .config(ConfigSource::Text(imported.toml));
+    let lab = scene::with_file(sandbox, imported.toml).backends(1);
     let lab = lab.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.machine("ha2")?;
@@ -243,7 +240,7 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
         let mut threads = Vec::new();
         for (&(name, _, play, expected), port) in SCENARIOS.iter().zip(8000..) {
             for (machine, is_haproxy) in machines {
-                let stage = Stage {
+                let service = Service {
                     command,
                     is_haproxy,
                     name,
@@ -253,12 +250,16 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
                     .iter()
                     .find(|(other, _)| is_haproxy && *other == name);
                 let namespace = machine.namespace();
-                let thread = scope.spawn(move || namespace.within(|| play(&stage)));
-                threads.push((stage, difference.map_or(expected, |(_, seen)| seen), thread));
+                let thread = scope.spawn(move || namespace.within(|| play(&service)));
+                threads.push((
+                    service,
+                    difference.map_or(expected, |(_, seen)| seen),
+                    thread,
+                ));
             }
         }
         for (
-            Stage {
+            Service {
                 name, is_haproxy, ..
             },
             expected,
@@ -300,7 +301,7 @@ fn ask_haproxy(command: &str) -> Seen {
 
 /// One service of one of the programs.
 #[derive(Clone, Copy)]
-struct Stage<'a> {
+struct Service<'a> {
     /// The command line of chinthe on its machine.
     command: &'a Mutex<Command>,
     is_haproxy: bool,
@@ -308,7 +309,7 @@ struct Stage<'a> {
     port: u16,
 }
 
-impl Stage<'_> {
+impl Service<'_> {
     fn address(&self, host: u8) -> SocketAddr {
         ([127, 0, 0, host], self.port).into()
     }
@@ -420,25 +421,25 @@ fn finish(mut stream: &TcpStream, bytes: &[u8]) -> io::Result<()> {
     stream.shutdown(Shutdown::Write)
 }
 
-fn only_b_listens(stage: &Stage<'_>) -> Seen {
-    stage.serve(B)?;
-    stage.backends(4)
+fn only_b_listens(service: &Service<'_>) -> Seen {
+    service.serve(B)?;
+    service.backends(4)
 }
 
-fn backend_starts_late(stage: &Stage<'_>) -> Seen {
-    let client = stage.connect()?;
+fn backend_starts_late(service: &Service<'_>) -> Seen {
+    let client = service.connect()?;
     expect_silence(&client)?;
-    stage.serve(A)?;
+    service.serve(A)?;
     Ok(rest(&client)?.replace(" end", ""))
 }
 
-fn wait_for_end(stage: &Stage<'_>) -> Seen {
-    rest_with_time(Instant::now(), &stage.connect()?)
+fn wait_for_end(service: &Service<'_>) -> Seen {
+    rest_with_time(Instant::now(), &service.connect()?)
 }
 
-fn all_down(stage: &Stage<'_>) -> Seen {
-    stage.wait_until_down("a")?;
-    wait_for_end(stage)
+fn all_down(service: &Service<'_>) -> Seen {
+    service.wait_until_down("a")?;
+    wait_for_end(service)
 }
 
 fn half_close(first: &TcpStream, second: &TcpStream) -> Seen {
@@ -448,20 +449,20 @@ fn half_close(first: &TcpStream, second: &TcpStream) -> Seen {
     Ok(format!("{question}, {}", rest(first)?))
 }
 
-fn client_ends_first(stage: &Stage<'_>) -> Seen {
-    stage
+fn client_ends_first(service: &Service<'_>) -> Seen {
+    service
         .pair()
         .and_then(|(client, backend)| half_close(&client, &backend))
 }
 
-fn backend_ends_first(stage: &Stage<'_>) -> Seen {
-    stage
+fn backend_ends_first(service: &Service<'_>) -> Seen {
+    service
         .pair()
         .and_then(|(client, backend)| half_close(&backend, &client))
 }
 
-fn backend_resets(stage: &Stage<'_>) -> Seen {
-    let (mut client, mut backend) = stage.pair()?;
+fn backend_resets(service: &Service<'_>) -> Seen {
+    let (mut client, mut backend) = service.pair()?;
     client.write_all(b"?")?;
     backend.read_exact(&mut [0])?;
     SockRef::from(&backend).set_linger(Some(Duration::ZERO))?;
@@ -470,11 +471,11 @@ fn backend_resets(stage: &Stage<'_>) -> Seen {
 }
 
 /// A listener with a full queue answers no SYN.
-fn silent_backend(stage: &Stage<'_>) -> Seen {
-    let listener = stage.listen(A)?;
+fn silent_backend(service: &Service<'_>) -> Seen {
+    let listener = service.listen(A)?;
     SockRef::from(&listener).listen(0)?;
-    let _queued = TcpStream::connect(stage.address(A))?;
-    wait_for_end(stage)
+    let _queued = TcpStream::connect(service.address(A))?;
+    wait_for_end(service)
 }
 
 /// One side waits for the end of the stream, and then answers.
@@ -485,28 +486,28 @@ fn answer_late(since: Instant, waiting: &TcpStream, silent: &TcpStream) -> Seen 
     Ok(format!("{end}, {}", rest(silent)?))
 }
 
-fn client_timeout(stage: &Stage<'_>) -> Seen {
+fn client_timeout(service: &Service<'_>) -> Seen {
     let since = Instant::now();
-    let (client, backend) = stage.pair()?;
+    let (client, backend) = service.pair()?;
     answer_late(since, &backend, &client)
 }
 
-fn server_timeout(stage: &Stage<'_>) -> Seen {
+fn server_timeout(service: &Service<'_>) -> Seen {
     let since = Instant::now();
-    let (client, backend) = stage.pair()?;
+    let (client, backend) = service.pair()?;
     answer_late(since, &client, &backend)
 }
 
-fn full_backend(stage: &Stage<'_>) -> Seen {
-    let _open = stage.pair()?;
-    wait_for_end(stage)
+fn full_backend(service: &Service<'_>) -> Seen {
+    let _open = service.pair()?;
+    wait_for_end(service)
 }
 
-fn queue(stage: &Stage<'_>) -> Seen {
-    let listener = stage.listen(A)?;
+fn queue(service: &Service<'_>) -> Seen {
+    let listener = service.listen(A)?;
     let mut clients = Vec::new();
     for number in [b"1", b"2", b"3"] {
-        let client = stage.connect()?;
+        let client = service.connect()?;
         finish(&client, number)?;
         expect_silence(&client)?;
         clients.push(client);
@@ -518,18 +519,18 @@ fn queue(stage: &Stage<'_>) -> Seen {
         .join(", "))
 }
 
-fn drain(stage: &Stage<'_>) -> Seen {
+fn drain(service: &Service<'_>) -> Seen {
     // The same listener continues. A closed one keeps its port while another thread starts a
     // process.
-    let listener = stage.listen(A)?;
-    let client = stage.connect()?;
+    let listener = service.listen(A)?;
+    let client = service.connect()?;
     let backend = listener.accept()?.0;
     answer_with(listener, b"a");
-    stage.serve(B)?;
-    if stage.is_haproxy {
+    service.serve(B)?;
+    if service.is_haproxy {
         ask_haproxy("set server drain/a state drain")?;
     } else {
-        stage
+        service
             .command
             .lock()
             .expect("no other scenario uses it")
@@ -537,56 +538,56 @@ fn drain(stage: &Stage<'_>) -> Seen {
             .succeed()
             .map_err(io::Error::other)?;
     }
-    wait_until(|| Ok(stage.backends(2)? == "b b"))?;
+    wait_until(|| Ok(service.backends(2)? == "b b"))?;
     Ok(format!(
         "{}, {}",
-        stage.backends(4)?,
+        service.backends(4)?,
         half_close(&client, &backend)?
     ))
 }
 
-fn slow_start(stage: &Stage<'_>) -> Seen {
-    stage.wait_until_down("b")?;
-    stage.wait_until_down("a")?;
-    stage.serve(A)?;
-    wait_until(|| Ok(stage.backends(1)? == "a"))?;
-    stage.serve(B)?;
-    let share = || stage.backends(20).map(|names| names.matches('b').count());
+fn slow_start(service: &Service<'_>) -> Seen {
+    service.wait_until_down("b")?;
+    service.wait_until_down("a")?;
+    service.serve(A)?;
+    wait_until(|| Ok(service.backends(1)? == "a"))?;
+    service.serve(B)?;
+    let share = || service.backends(20).map(|names| names.matches('b').count());
     wait_until(|| Ok(share()? > 0))?;
     let at_first = if share()? < 9 { "few" } else { "many" };
     wait_until(|| Ok(share()? >= 10))?;
     Ok(format!("{at_first}, then half"))
 }
 
-fn header(stage: &Stage<'_>) -> Seen {
-    pass_on(stage, b"")
+fn header(service: &Service<'_>) -> Seen {
+    pass_on(service, b"")
 }
 
 /// What the backend receives of a client with a fixed address and port.
-fn pass_on(stage: &Stage<'_>, header: &[u8]) -> Seen {
-    let listener = stage.listen(A)?;
+fn pass_on(service: &Service<'_>, header: &[u8]) -> Seen {
+    let listener = service.listen(A)?;
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&stage.address(9).into())?;
-    socket.connect(&stage.address(1).into())?;
+    socket.bind(&service.address(9).into())?;
+    socket.connect(&service.address(1).into())?;
     let client = TcpStream::from(socket);
     finish(&client, &[header, b"data"].concat())?;
     rest(&listener.accept()?.0)
 }
 
-fn answers(stage: &Stage<'_>, headers: &[&[u8]]) -> Seen {
-    stage.serve(A)?;
+fn answers(service: &Service<'_>, headers: &[&[u8]]) -> Seen {
+    service.serve(A)?;
     Ok(headers
         .iter()
-        .map(|header| stage.backend_for(header))
+        .map(|header| service.backend_for(header))
         .collect::<io::Result<Vec<_>>>()?
         .join(" "))
 }
 
-fn by_source(stage: &Stage<'_>) -> Seen {
-    stage.serve(A)?;
-    stage.serve(B)?;
+fn by_source(service: &Service<'_>) -> Seen {
+    service.serve(A)?;
+    service.serve(B)?;
     let backend =
-        |host| stage.backend_for(format!("PROXY TCP4 10.0.0.{host} 10.0.1.1 3 4\r\n").as_bytes());
+        |host| service.backend_for(format!("PROXY TCP4 10.0.0.{host} 10.0.1.1 3 4\r\n").as_bytes());
     let all = || (1..=15).map(backend).collect::<Seen>();
     let first = all()?;
     let second = all()?;
@@ -598,10 +599,10 @@ fn by_source(stage: &Stage<'_>) -> Seen {
     })
 }
 
-fn same_port(stage: &Stage<'_>) -> Seen {
-    let (client, _) = Stage {
+fn same_port(service: &Service<'_>) -> Seen {
+    let (client, _) = Service {
         port: 9099,
-        ..*stage
+        ..*service
     }
     .pair()?;
     rest(&client)

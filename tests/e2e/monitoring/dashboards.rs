@@ -13,19 +13,18 @@ use std::process::Command;
 use std::thread;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{Lab, LabError, Node, Sandbox};
 use serde_json::Value;
 
 use crate::monitoring::public_dashboards;
-use crate::support::cluster::file;
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, peers_are_required, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
 use crate::support::reload::change;
-use crate::support::scene::{CHINTHE, Scene, WAIT_TIMEOUT};
-use crate::support::stage::{Behaviour, Stage};
+use crate::support::scene::{self, CHINTHE, Cluster, WAIT_TIMEOUT, file};
+use crate::support::shop::Behaviour;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_query_has_a_result),
@@ -59,11 +58,7 @@ const VARIABLES: [(&str, &str); 10] = [
 
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
     let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}{CHECK}"));
-    Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(3)
-        .config(ConfigSource::Text(text))
-        .start()
+    scene::with_file(sandbox, text).nodes(3).start()
 }
 
 fn targets(node: &Node) -> Result<Vec<Value>, LabError> {
@@ -72,7 +67,7 @@ fn targets(node: &Node) -> Result<Vec<Value>, LabError> {
 }
 
 fn every_member_lists_the_same_targets_also_dead_ones(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::watch(three(sandbox)?)?;
+    let scene = Cluster::watch(three(sandbox)?)?;
     let nodes = scene.lab.nodes();
     let all_alike = |nodes: &[Node], count: usize| {
         let told: Vec<_> = nodes.iter().map(targets).collect();
@@ -137,7 +132,7 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     let scrape = scrape_configuration(lab.node("ha2")?)?;
     let configuration = format!("{QUICK}rule_files: ['{}']\n{scrape}", rules.display());
     let prometheus = Prometheus::start(&directory, &configuration)?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         scene.lab.wait_for(
             &format!("Prometheus to see {what}"),
@@ -221,7 +216,7 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
         );
         return Ok(());
     }
-    let stage = Stage::start(sandbox)?;
+    let stage = Cluster::start_shop(sandbox)?;
     let (lab, [ha1, ha2, ha3]) = (&stage.lab, stage.lab.nodes()) else {
         return Err("three nodes".into());
     };
@@ -298,10 +293,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     }
     let addresses = ["192.168.56.21", "192.168.56.22", "192.168.56.23"];
     let [two, three] = [2, 3].map(|nodes| file(&addresses[..nodes], "200ms", ADMIN) + DATABASE);
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(3)
-        .config(ConfigSource::Text(three.clone()));
+    let lab = scene::with_file(sandbox, three.clone()).nodes(3);
     let lab = lab.without_daemons().start()?;
     // Prometheus keeps the last list of a node that no longer answers. So ha3 stays a target after
     // its end.
@@ -321,7 +313,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
         fs::write(node.config(), &two)?;
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let (lab, [ha1, ha2, ha3]) = (&scene.lab, scene.lab.nodes()) else {
         return Err("three nodes".into());
     };

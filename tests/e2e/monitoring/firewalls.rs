@@ -4,7 +4,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::net::TcpStream;
 
-use chinthe_lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{Node, Sandbox};
 
 use crate::support::edit::Edit;
 use crate::support::firewall::nft;
@@ -93,9 +93,8 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
     if !is_installed("iptables", "iptables") {
         return Ok(());
     }
-    let lab = scene::default_cluster(sandbox)
+    let lab = scene::with_file(sandbox, alone())
         .nodes(1)
-        .config(ConfigSource::Text(alone()))
         .without_daemons()
         .start()?;
     let ha1 = lab.node("ha1")?;
@@ -162,9 +161,8 @@ fn a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients(
     sandbox: Sandbox,
 ) -> Outcome {
     let proxied = alone().with("service.0.forward", "proxy");
-    let lab = scene::default_cluster(sandbox)
+    let lab = scene::with_file(sandbox, proxied.clone())
         .nodes(1)
-        .config(ConfigSource::Text(proxied.clone()))
         .start()?;
     let ha1 = lab.node("ha1")?;
     let reload = |options: &[&str], status| {
@@ -198,10 +196,7 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
         return Ok(());
     }
     let proxied = alone().with("service.0.forward", "proxy");
-    let lab = scene::default_cluster(sandbox)
-        .nodes(1)
-        .config(ConfigSource::Text(proxied))
-        .start()?;
+    let lab = scene::with_file(sandbox, proxied).nodes(1).start()?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("the start", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
     let stranger = lab.machine("web2")?.address();
@@ -243,10 +238,7 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
 
 fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome {
     let proxied = alone().with("service.0.forward", "proxy");
-    let lab = scene::default_cluster(sandbox)
-        .nodes(1)
-        .config(ConfigSource::Text(proxied))
-        .start()?;
+    let lab = scene::with_file(sandbox, proxied).nodes(1).start()?;
     let ha1 = lab.node("ha1")?;
     let client = lab.machine("client")?.namespace();
     let stranger = lab.machine("web2")?;
@@ -298,9 +290,7 @@ fn doctor_names_a_blocked_ping_and_blocked_outgoing_multicast(sandbox: Sandbox) 
 }
 
 fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(forwarded()))
-        .start()?;
+    let lab = scene::with_file(sandbox, forwarded()).start()?;
     let ha2 = lab.node("ha2")?;
     await_none(&lab, &["ha1", "ha2"])?;
     shell(ha2, &chain("drop", "ct state established accept"))?;

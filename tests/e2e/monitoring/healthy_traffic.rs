@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Sandbox, holds_within};
+use chinthe_lab::{Sandbox, holds_within};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, problems};
@@ -120,9 +120,7 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
     else {
         return Ok(());
     };
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config()?))
-        .start()?;
+    let lab = scene::with_file(sandbox, config()?).start()?;
     let directory = lab.logs().join("programs");
     fs::create_dir(&directory)?;
     let shell = |machine: &str, script: &str| -> Result<Command, chinthe_lab::LabError> {

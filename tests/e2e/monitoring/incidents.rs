@@ -19,8 +19,8 @@ use self::recording::Recording;
 use crate::support::alerting::{Alertmanager, evaluate};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{VIP, WAIT_TIMEOUT};
-use crate::support::stage::{Behaviour, CONFIG, Stage};
+use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
+use crate::support::shop::{Behaviour, CONFIG};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -175,7 +175,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
     {
         return Ok(());
     }
-    let stage = Stage::start(sandbox)?;
+    let stage = Cluster::start_shop(sandbox)?;
     let directory = stage.lab.logs();
     let mut evaluations = Vec::new();
     let mut wrong = Vec::new();
@@ -225,7 +225,7 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
 fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_listed(
     sandbox: Sandbox,
 ) -> Outcome {
-    let stage = Stage::start(sandbox)?;
+    let stage = Cluster::start_shop(sandbox)?;
     let lab = &stage.lab;
     let ha1 = stage.lab.node("ha1")?;
     let status = |node: &Node| {

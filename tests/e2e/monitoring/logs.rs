@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Scene, WAIT_TIMEOUT, sum};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_transition_is_one_line_with_vip_from_to_and_cause),
@@ -77,7 +77,7 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
 
 fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
     let scene =
-        Scene::of(scene::default_cluster(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
+        Cluster::of(scene::default_cluster(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     let ha1 = scene.node("ha1")?;
     ha1.wait_exit(WAIT_TIMEOUT)?;

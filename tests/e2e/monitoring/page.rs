@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, PROGRAMS};
 use crate::support::harness::{self, Outcome, Test, test_fn};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_failover_shows_within_a_second).heavy(),
@@ -45,7 +45,7 @@ pub(crate) fn is_installed() -> bool {
 }
 
 /// Two nodes with a token, and a browser that shows the page of ha2.
-fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
+fn start(sandbox: Sandbox) -> Result<(Cluster, Browser), Box<dyn Error>> {
     let lab = scene::default_cluster(sandbox).without_daemons().start()?;
     let token = lab.logs().with_file_name("token");
     fs::write(&token, format!("{TOKEN}\n"))?;
@@ -59,7 +59,7 @@ fn start(sandbox: Sandbox) -> Result<(Scene, Browser), Box<dyn Error>> {
         node.start()?;
     }
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     browser.open(PAGE)?;
     browser.wait_for(
         "ha1 to be shown as the holder",

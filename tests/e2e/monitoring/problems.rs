@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, TARGET, holds_within};
+use chinthe_lab::{LabError, Node, Sandbox, TARGET, holds_within};
 use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, prlimit};
 use rustix::thread::{set_thread_gid, set_thread_uid};
 
@@ -18,7 +18,7 @@ use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_that_is_well_has_none_from_its_start_through_a_move),
@@ -130,10 +130,7 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
     let text = DEFAULT_CONFIG
         .without("cluster.seeds.1")
         .without("cluster.nodes");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let secret: PathBuf = ha2.secret().with_extension("other");
@@ -173,10 +170,7 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
 
 fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
     let text = DEFAULT_CONFIG.without("cluster.nodes");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     for node in lab.nodes() {
         node.start_with(|command| {
             command
@@ -203,7 +197,7 @@ fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandb
                  interval = \"200ms\"\nfall = 2\nrise = 1\n";
     let track = toml("{ check = 'disk', weight = -10 }");
     let text = DEFAULT_CONFIG.with_item("vip.0.track.1", track) + check;
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, text))?;
     await_none(&scene.lab, &["ha1", "ha2"])?;
     scene
         .lab
@@ -261,9 +255,7 @@ fn messages_that_arrive_in_one_direction_only_are_reported(sandbox: Sandbox) -> 
 
 fn a_service_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let text = DEFAULT_CONFIG.with_options("service.0", "max_connections = 6");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?.namespace();
     let open =
@@ -286,9 +278,7 @@ fn a_node_without_file_descriptors_reports_itself_and_no_backend(sandbox: Sandbo
     let text = DEFAULT_CONFIG
         .with("service.0.check.interval", "200ms")
         .with("service.0.check.fall", 2);
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let daemon = lab.node("ha1")?.daemon()?;
     let is_free =
@@ -371,10 +361,10 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
 fn a_backend_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let service = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\ntimeout = { queue = '100ms' }\n\
                    backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
-    let scene = Scene::of(
-        scene::default_cluster(sandbox)
-            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
-    )?;
+    let scene = Cluster::of(scene::with_file(
+        sandbox,
+        format!("{DEFAULT_CONFIG}{service}"),
+    ))?;
     let ha1 = scene.node("ha1")?;
     let mut clients = Vec::new();
     let is_full =

@@ -6,13 +6,12 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use chinthe_lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::Sandbox;
 
-use crate::support::cluster::{SEED, file};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
-use crate::support::scene::{CHINTHE, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, SEED, WAIT_TIMEOUT, file};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(one_active_node_of_five_before_and_after_a_failover),
@@ -25,11 +24,7 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         return Ok(());
     }
     let text = file(&[SEED], "2s", ADMIN);
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(5)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).nodes(5).start()?;
     let directory = lab.logs().with_file_name("prometheus");
     let targets: Vec<String> = lab
         .nodes()
@@ -43,7 +38,7 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
             targets.join(", ")
         ),
     )?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         let mut last = None;
         let seen = scene.lab.wait_for(

@@ -10,8 +10,7 @@ use crate::monitoring::dashboards::{boards, panels};
 use crate::support::firewall::drop_packets;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
-use crate::support::stage::Stage;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(outside the_slowest_takeover_is_one_of_the_range_shown).long(),
@@ -110,7 +109,7 @@ fn the_slowest_takeover_is_one_of_the_range_shown() -> Outcome {
 
 /// No VIP tracks `app` and `db`, so the VIPs stay on the node that has lost their backends.
 fn a_service_is_down_if_only_its_holder_has_no_backend(sandbox: Sandbox) -> Outcome {
-    let stage = Stage::start(sandbox)?;
+    let stage = Cluster::start_shop(sandbox)?;
     let (lab, ha1) = (&stage.lab, stage.lab.node("ha1")?);
     // Otherwise the VIPs would move to a node that has backends.
     for name in ["ha2", "ha3"] {

@@ -8,14 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, holds_within};
+use chinthe_lab::{Lab, LabError, Node, Sandbox, holds_within};
 use serde_json::Value;
 
-use crate::support::cluster::{SEED, file};
 use crate::support::edit::Edit;
 use crate::support::harness::{self, Outcome, Test, endurance, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, FAILOVER, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, FAILOVER, SEED, WAIT_TIMEOUT, file};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_reports_the_trace_of_the_latest_failover).long(),
@@ -128,10 +127,8 @@ fn read(output: &str) -> Vec<BTreeMap<String, String>> {
 fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
     // The many moves would otherwise be delayed by the damping of failbacks.
     let text = file(&[SEED], "2s", "").with_options("vip.0", "preempt_damping = false");
-    Lab::builder(sandbox)
-        .program(CHINTHE)
+    scene::with_file(sandbox, text)
         .nodes(nodes)
-        .config(ConfigSource::Text(text))
         .environment(
             "OTEL_EXPORTER_OTLP_ENDPOINT",
             &format!("http://192.168.56.1:{PORT}"),
@@ -142,7 +139,7 @@ fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
 
 /// The ids of the trace and of its root, in the status of the node that has just taken the VIP over.
 fn latest_trace(
-    scene: &Scene,
+    scene: &Cluster,
     holder: &str,
 ) -> Result<(String, String), Box<dyn std::error::Error>> {
     let status = scene.node(holder)?.status()?;
@@ -202,12 +199,8 @@ fn await_trace(
 /// Works without a collector, from status and events.
 fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outcome {
     let text = file(&[SEED], "2s", "");
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(3)
-        .config(ConfigSource::Text(text))
-        .start()?;
-    let scene = Scene::watch(lab)?;
+    let lab = scene::with_file(sandbox, text).nodes(3).start()?;
+    let scene = Cluster::watch(lab)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let (trace, root) = latest_trace(&scene, "ha2")?;
     for name in ["ha2", "ha3"] {
@@ -237,7 +230,7 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     let Some(collector) = Collector::start(&lab.logs().with_file_name("collector"))? else {
         return Ok(());
     };
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let phases = [
         "failover",
@@ -311,7 +304,7 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     let began = Instant::now();
     let whole = endurance()?;
     let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
-    let scene = Scene::watch(traced(sandbox, 2)?)?;
+    let scene = Cluster::watch(traced(sandbox, 2)?)?;
     let say = |word: &'static str| {
         move |lab: &Lab| {
             lab.node("ha1")?

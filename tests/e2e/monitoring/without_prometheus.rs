@@ -3,13 +3,13 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 
-use chinthe_lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{Node, Sandbox};
 
 use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] =
     &[test_fn!(the_script_and_the_webhook_of_the_guide_report_a_dead_holder).long()];
@@ -45,13 +45,11 @@ fn the_script_and_the_webhook_of_the_guide_report_a_dead_holder(sandbox: Sandbox
     let notify = guide::block(PAGE, SECTION, "toml")
         .with_text("https://alerts.example.test", "http://192.168.56.11:8080");
     let text = DEFAULT_CONFIG.with_options("vip.0", &notify);
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).start()?;
     let listen = || TcpListener::bind("192.168.56.11:8080");
     let webhook = lab.machine("web1")?.namespace().within(listen)?;
     webhook.set_nonblocking(true)?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let await_message = |message: &str| {
         scene.lab.wait_for(message, WAIT_TIMEOUT, || {
             receive(&webhook).is_some_and(|request| request.contains(message))

@@ -14,7 +14,7 @@ use crate::support::firewall::{await_spreading, await_table, nft, save_rules};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::{await_rest, generation};
 use crate::support::reload::tell;
-use crate::support::scene::{self, Scene, VIP, WAIT_TIMEOUT, has_vip};
+use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(holding_draining_and_absent_nodes_commit_nothing).rewrites_packets(),
@@ -32,7 +32,7 @@ pub(super) const TESTS: &[Test] = &[
 const LIFETIME: Duration = Duration::from_secs(8);
 
 /// Moves the VIP from ha1 with open connections, which have to outlast `wait`.
-fn drain_during(scene: &Scene, wait: impl FnOnce() -> Outcome) -> Outcome {
+fn drain_during(scene: &Cluster, wait: impl FnOnce() -> Outcome) -> Outcome {
     let sessions = scene.lab.sessions(2)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     wait()?;
@@ -43,7 +43,7 @@ fn drain_during(scene: &Scene, wait: impl FnOnce() -> Outcome) -> Outcome {
 }
 
 fn holding_draining_and_absent_nodes_commit_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(
+    let scene = Cluster::of(
         scene::default_cluster(sandbox)
             .nodes(3)
             .config(ConfigSource::Proxied),
@@ -56,11 +56,11 @@ fn nodes_that_all_serve_commit_nothing_and_their_rules_end_with_them(sandbox: Sa
         .config(ConfigSource::AllActive)
         .start()?;
     await_spreading(&lab, &["ha1", "ha2"])?;
-    let scene = Scene {
-        client: lab.client(scene::requests_to((VIP, 80)))?,
-        arp_monitor: lab.arp_monitor(VIP)?,
+    let scene = Cluster::observed(
+        lab.client(scene::requests_to((VIP, 80)))?,
+        lab.arp_monitor(VIP)?,
         lab,
-    };
+    );
     await_rest(&scene.lab, LIFETIME)?;
     let ha2 = scene.node("ha2")?;
     assert!(has_vip(ha2.machine()));
@@ -80,7 +80,7 @@ fn nodes_that_all_serve_commit_nothing_and_their_rules_end_with_them(sandbox: Sa
 }
 
 fn kernel_forwarding_commits_nothing_for_stray_segments(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.lab.machine("ha1")?;
     await_rest(&scene.lab, Duration::from_secs(3))?;
     let before = generation(ha1)?;
@@ -104,7 +104,7 @@ fn kernel_forwarding_commits_nothing_for_stray_segments(sandbox: Sandbox) -> Out
 }
 
 fn transactions_renew_the_rules_if_the_host_drops_the_renewal_packets(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let strict = "table netdev strict { chain first { \
                   type filter hook ingress device lo priority -2000; meta l4proto tcp accept; drop; }; }";
     for node in scene.lab.nodes() {
@@ -123,7 +123,7 @@ fn the_tables_are_repaired_after_lost_events(sandbox: Sandbox) -> Outcome {
         println!("skipped: in a user namespace nft can't load a large set");
         return Ok(());
     }
-    let scene = Scene::of(
+    let scene = Cluster::of(
         scene::default_cluster(sandbox)
             .config(ConfigSource::Kernel)
             .hang_timeout(Duration::from_secs(10)),

@@ -14,7 +14,7 @@ use crate::support::host;
 use crate::support::nftables::{delete_table, has_table};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, LEASE, Scene, VIP, WAIT_TIMEOUT, has_vip};
+use crate::support::scene::{self, Cluster, FAILOVER, LEASE, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hung_node_is_silent_long_before_its_lease_ends),
@@ -38,12 +38,12 @@ fn is_fenced(lab: &Lab, node: &str) -> Result<bool, LabError> {
 }
 
 /// Waits until the fence is on at both nodes. These tests need a kernel that supports it.
-fn fenced(sandbox: Sandbox) -> Result<Scene, Box<dyn std::error::Error>> {
+fn fenced(sandbox: Sandbox) -> Result<Cluster, Box<dyn std::error::Error>> {
     fenced_as(sandbox, scene::DEFAULT_CONFIG)
 }
 
-fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Scene, Box<dyn std::error::Error>> {
-    let scene = Scene::of(
+fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Cluster, Box<dyn std::error::Error>> {
+    let scene = Cluster::of(
         scene::with_short_hang_timeout(sandbox).config(ConfigSource::Text(config.into())),
     )?;
     for node in ["ha1", "ha2"] {
@@ -56,7 +56,7 @@ fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Scene, Box<dyn std::error
 }
 
 /// The time from `began` to the machine's last answer.
-fn silent_after(scene: &Scene, machine: &str, began: Instant) -> Duration {
+fn silent_after(scene: &Cluster, machine: &str, began: Instant) -> Duration {
     let last = scene.arp_monitor.last_answer(machine);
     last.map_or(Duration::ZERO, |last| last.saturating_duration_since(began))
 }
@@ -245,7 +245,7 @@ fn the_snat_of_a_router_changes_no_message_between_the_nodes(sandbox: Sandbox) -
         node.machine().command("nft").arg(snat).succeed()?;
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let transitions = scene::transitions(scene.node("ha1")?)?;
     // Without beacons the fence would block the VIP in this time.
     let has_moved = || scene.arp_monitor.holder().as_deref() != Some("ha1");

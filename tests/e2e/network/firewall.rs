@@ -18,7 +18,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(forwarded_connections_continue_while_saved_listings_are_loaded).long(),
@@ -51,7 +51,7 @@ fn tables(machine: &Machine) -> Vec<String> {
 }
 
 /// Removes all rules of both nodes, and then loads what they had before.
-fn reload_firewalls(scene: &Scene, sessions: &Sessions) -> Outcome {
+fn reload_firewalls(scene: &Cluster, sessions: &Sessions) -> Outcome {
     for node in scene.lab.nodes() {
         let saved = save_rules(&scene.lab, node)?;
         for words in [&["flush", "ruleset"], &["--file", &saved]] {
@@ -63,7 +63,7 @@ fn reload_firewalls(scene: &Scene, sessions: &Sessions) -> Outcome {
 }
 
 /// Kills a process of a node, and waits for the next one.
-fn replace(scene: &Scene, process: impl Fn() -> Option<Pid>) -> Outcome {
+fn replace(scene: &Cluster, process: impl Fn() -> Option<Pid>) -> Outcome {
     let old = process().ok_or("the process does not run")?;
     kill_process(old, Signal::KILL)?;
     let is_replaced = || test_kill_process(old).is_err() && process().is_some();
@@ -84,7 +84,7 @@ fn spare_handle(node: &Node, family: &str) -> Result<String, Box<dyn Error>> {
 }
 
 fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.node("ha1")?;
     let mut monitor = ha1
         .machine()
@@ -129,7 +129,7 @@ fn forwarded_connections_continue_while_saved_listings_are_loaded(sandbox: Sandb
 }
 
 fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
@@ -154,7 +154,7 @@ fn draining_connections_continue_while_saved_listings_are_loaded(sandbox: Sandbo
 }
 
 fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(
+    let scene = Cluster::of(
         scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Kernel),
@@ -185,7 +185,7 @@ fn no_client_is_refused_while_a_service_changes_its_forwarding(sandbox: Sandbox)
 }
 
 fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(
+    let scene = Cluster::of(
         scene::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Kernel),
@@ -227,7 +227,7 @@ fn a_service_can_return_to_the_proxy_before_the_kernel_has_its_rules(sandbox: Sa
 }
 
 fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let ha1 = scene.node("ha1")?;
     let saved = save_rules(&scene.lab, ha1)?;
     let await_removal = || {
@@ -261,7 +261,7 @@ fn rules_for_a_service_that_is_not_forwarded_any_more_are_removed(sandbox: Sandb
 }
 
 fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let sessions = scene.lab.sessions(CONNECTIONS)?;
     scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
@@ -302,7 +302,7 @@ fn an_old_holder_whose_rules_are_refused_ends_the_draining(sandbox: Sandbox) -> 
 fn an_output_chain_that_drops_draining_connections_is_reported_and_they_get_a_reset(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let is_reported_by = |node: &Node| {
@@ -363,8 +363,8 @@ fn counter(machine: &Machine, line: &str, name: &str) -> Result<u64, Box<dyn Err
 }
 
 fn an_old_holder_neither_forwards_nor_answers_late_packets(sandbox: Sandbox) -> Outcome {
-    let mut scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
-    scene.client.finish();
+    let mut scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    scene.parts.client.finish();
     let ha1 = scene.lab.machine("ha1")?;
     let sender = scene.lab.machine("web1")?;
     ha1.namespace()

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
-use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
+use chinthe_lab::{Lab, Machine, Sandbox};
 
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
@@ -12,7 +12,9 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_address, has_vip};
+use crate::support::scene::{
+    self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_address, has_vip,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay).long(),
@@ -52,7 +54,7 @@ fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(
     lab.node("ha1")?.start()?;
     lab.node("ha2")?.start()?;
     await_removal(&lab, "ha2")?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let ha2 = scene.lab.machine("ha2")?;
     assert!(!has_vip(ha2));
     assert!(has_address(ha2, ha2.address().into()));
@@ -115,7 +117,7 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     echo(&mut client, &mut server)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     await_removal(&lab, "ha1")?;
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     echo(&mut client, &mut server)?;
     // The stop would wait for the connection.
     drop((client, server));
@@ -128,14 +130,13 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
 fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
     let vip = Ipv4Addr::new(203, 0, 113, 10);
     let config = DEFAULT_CONFIG.with("vip.0.address", format!("{vip}/24"));
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config))
+    let lab = scene::with_file(sandbox, config)
         .without_daemons()
         .start()?;
     lab.machine("client")?.add_address([203, 0, 113, 50], 24)?;
     lab.machine("monitor")?.add_address([203, 0, 113, 51], 24)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
-    let scene = Scene::watch_at(lab, (vip, 80).into())?;
+    let scene = Cluster::watch_at(lab, (vip, 80).into())?;
     let has_route = |node: &str| -> Result<bool, Box<dyn Error>> {
         let output = scene
             .lab
@@ -157,9 +158,7 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
 
 fn a_vip_whose_subnet_no_node_knows_is_noted(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG.with("vip.0.address", "203.0.113.10");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config))
-        .start()?;
+    let lab = scene::with_file(sandbox, config).start()?;
     await_listed(
         &lab,
         "ha2",

@@ -6,7 +6,9 @@ use chinthe_lab::{Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, FAILOVER, Scene, VIP, WAIT_TIMEOUT, has_vip, sum, transitions};
+use crate::support::scene::{
+    self, Cluster, FAILOVER, VIP, WAIT_TIMEOUT, has_vip, sum, transitions,
+};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_guard_that_hangs_is_replaced_and_the_vip_stays).long(),
@@ -17,7 +19,7 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 /// Sends `signal` to the guard of `name` and waits until a new guard has replaced it.
-fn lose_guard(scene: &Scene, name: &str, signal: Signal) -> Outcome {
+fn lose_guard(scene: &Cluster, name: &str, signal: Signal) -> Outcome {
     let node = scene.node(name)?;
     let daemon = node.daemon()?;
     let guard = node.guard()?;
@@ -55,7 +57,7 @@ fn a_guard_that_hangs_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Outcome
 }
 
 fn a_guard_that_is_killed_is_replaced_and_the_vip_stays(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::with_short_hang_timeout(sandbox))?;
+    let scene = Cluster::of(scene::with_short_hang_timeout(sandbox))?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     lose_guard(&scene, "ha1", Signal::KILL)?;
     scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;

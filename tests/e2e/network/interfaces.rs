@@ -3,14 +3,14 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
+use chinthe_lab::{LabError, Sandbox, holds_within};
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::scene::{
-    self, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, has_address, has_vip, sum,
+    self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, has_vip, sum,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -28,7 +28,7 @@ pub(super) const TESTS: &[Test] = &[
 const INTERFACE: &str = "eth1";
 
 fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::with_short_hang_timeout(sandbox))?;
+    let scene = Cluster::of(scene::with_short_hang_timeout(sandbox))?;
     let ha1 = scene.lab.machine("ha1")?;
     let ha2 = scene.lab.machine("ha2")?;
     // The holder's interface.
@@ -176,9 +176,9 @@ fn a_node_ends_to_get_its_name_when_its_address_arrives(sandbox: Sandbox) -> Out
 const IPV6_VIP: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
 
 /// A VIP with an IPv4 and an IPv6 address.
-fn start_with_both(sandbox: Sandbox) -> Result<Scene, LabError> {
+fn start_with_both(sandbox: Sandbox) -> Result<Cluster, LabError> {
     let text = DEFAULT_CONFIG.with_addresses(&format!("'192.168.56.69', '{IPV6_VIP}'"));
-    Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(text)))
+    Cluster::of(scene::with_file(sandbox, text))
 }
 
 fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {

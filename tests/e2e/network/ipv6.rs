@@ -9,7 +9,7 @@ use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
-    self, DEFAULT_CONFIG, FAILOVER, Scene, WAIT_TIMEOUT, has_address, sum,
+    self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, sum,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -34,14 +34,14 @@ fn with_addresses(addresses: &str) -> ConfigSource {
     ConfigSource::Text(text)
 }
 
-fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
+fn start(sandbox: Sandbox) -> Result<Cluster, LabError> {
     let lab = scene::with_short_hang_timeout(sandbox)
         .config(with_addresses("\"fd56::69/64\""))
         .start()?;
-    Scene::watch_at(lab, target())
+    Cluster::watch_at(lab, target())
 }
 
-fn comes_home(scene: &Scene, bring_back: impl FnOnce(&Lab) -> Result<(), LabError>) -> Outcome {
+fn comes_home(scene: &Cluster, bring_back: impl FnOnce(&Lab) -> Result<(), LabError>) -> Outcome {
     scene.moves_to("ha1", bring_back)?;
     scene.await_home()?;
     let ha2 = scene.lab.machine("ha2")?;
@@ -103,7 +103,7 @@ fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
         lab.arp_monitor(VIP)?,
         lab.client(scene::requests_to(target()))?,
     );
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let follows = |to: &str| -> Outcome {
         scene
             .lab

@@ -12,7 +12,7 @@ use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::has_table;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
@@ -73,7 +73,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
         add_interfaces(node.machine(), 1000)?;
         node.start()?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     let ha1 = scene.node("ha1")?;
     let mut status = Value::Null;
     scene.lab.wait_for("the fence", WAIT_TIMEOUT, || {
@@ -104,9 +104,7 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
             )?;
         }
     }
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config))
-        .start()?;
+    let lab = scene::with_file(sandbox, config).start()?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("the views of ha2", WAIT_TIMEOUT, || {
         let status = ha1.status().unwrap_or_default();
@@ -133,7 +131,7 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
              priority = {{ ha1 = 101, ha2 = 100 }}\ntrack = [{{ service = \"myweb\", weight = 2 }}]\n"
         )?;
     }
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config))?;
     let held = |node: &str| {
         let output = scene
             .lab

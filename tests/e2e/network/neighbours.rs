@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Machine, Node, Sandbox, TARGET, TARGET_IPV6};
+use chinthe_lab::{Lab, LabError, Machine, Node, Sandbox, TARGET, TARGET_IPV6};
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -49,10 +49,7 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
     let text = DEFAULT_CONFIG
         .with_addresses(&format!("'{}/24', '{TARGET_IPV6}/64'", TARGET.ip()))
         .with_item("service.0.listen.1", "[::]:80");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     let gateway = lab.machine("client")?;
     let ipv6 = SocketAddr::from((TARGET_IPV6, 80));
     for machine in [gateway, lab.machine("web1")?] {
@@ -99,10 +96,7 @@ fn a_vip_works_beside_another_interface_in_its_subnet_under_both_filters(
     sandbox: Sandbox,
 ) -> Outcome {
     let text = DEFAULT_CONFIG.with("vip.0.interface", "eth2");
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     let gateway = lab.machine("client")?;
     gateway.add_address(Ipv4Addr::new(203, 0, 113, 5), 32)?;
     ip(

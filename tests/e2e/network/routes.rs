@@ -12,7 +12,7 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::change;
 use crate::support::reload::tell;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
@@ -55,8 +55,7 @@ fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
 }
 
 fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -> Outcome {
-    let Scene { lab, .. } =
-        &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config())))?;
+    let Cluster { lab, .. } = &Cluster::of(scene::with_file(sandbox, config()))?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let await_move = |from, to| {
@@ -75,9 +74,7 @@ fn a_node_with_a_share_has_the_default_route_for_packets_from_the_vip(sandbox: S
     let text = config()
         .with_options("vip.0", "active = 'all'")
         .with_item("vip.0.routes.0", route);
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).start()?;
     let ha2 = lab.node("ha2")?;
     await_routes(&lab, lab.node("ha1")?, [true; 3])?;
     await_routes(&lab, ha2, [false; 3])?;
@@ -108,8 +105,7 @@ fn a_node_with_a_share_has_the_default_route_for_packets_from_the_vip(sandbox: S
 fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Scene { lab, .. } =
-        &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config())))?;
+    let Cluster { lab, .. } = &Cluster::of(scene::with_file(sandbox, config()))?;
     let ha1 = lab.node("ha1")?;
     change(ha1, &config().with("vip.0.routes.0.to", "198.51.101.0/24"))?;
     await_routes(lab, ha1, [false, true, true])?;
@@ -129,8 +125,8 @@ fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
 }
 
 fn a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service(sandbox: Sandbox) -> Outcome {
-    let Scene { lab, .. } =
-        &Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let Cluster { lab, .. } =
+        &Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     await_none(lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?;
     route_through(lab.machine("ha2")?, client)?;

@@ -8,13 +8,12 @@ use std::{env, fs};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
-use crate::support::active_cluster::Cluster;
 use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_holder_has_the_listed_rules_at_rest_and_while_it_drains).rewrites_packets(),
@@ -156,7 +155,7 @@ fn the_holder_has_the_listed_rules_at_rest_and_while_it_drains(sandbox: Sandbox)
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let Some(cluster) = Cluster::prepare(sandbox, 2, None, 1500, "")? else {
+    let Some(cluster) = Cluster::behind_router(sandbox, 2, None, 1500, "")? else {
         return Ok(());
     };
     cluster.lab.nodes().iter().try_for_each(Node::start)?;
@@ -165,17 +164,17 @@ fn the_holder_has_the_listed_rules_at_rest_and_while_it_drains(sandbox: Sandbox)
     cluster
         .lab
         .wait_for("the end of the draining", WAIT_TIMEOUT, || {
-            !listing(cluster.node(1)).contains("the ring")
+            !listing(cluster.ha(1)).contains("the ring")
         })?;
     check(&cluster.lab, "ha1", "holder")?;
     let example = |language| guide::block(GUIDE, "## See what chinthe has added", language);
-    let output = guide::run(cluster.node(1).machine(), example("sh"))?;
+    let output = guide::run(cluster.ha(1).machine(), example("sh"))?;
     guide::assert_printed(example("text"), &output);
     let _open = cluster.connect(2)?;
     cluster.tell(1, "move vi_1 ha2")?;
     cluster.await_holder(2)?;
     cluster.lab.wait_for("the ring", WAIT_TIMEOUT, || {
-        listing(cluster.node(1)).contains("the ring")
+        listing(cluster.ha(1)).contains("the ring")
     })?;
     check(&cluster.lab, "ha1", "draining")
 }
@@ -184,7 +183,7 @@ fn all_nodes(sandbox: Sandbox, speaker: Option<Speaker>, name: &str) -> Outcome 
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let Some(cluster) = Cluster::start(sandbox, speaker)? else {
+    let Some(cluster) = Cluster::start_active(sandbox, speaker)? else {
         return Ok(());
     };
     check(&cluster.lab, "ha1", name)
@@ -203,6 +202,6 @@ fn one_node(sandbox: Sandbox, config: ConfigSource, name: &str) -> Outcome {
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
     check(&scene.lab, "ha1", name)
 }

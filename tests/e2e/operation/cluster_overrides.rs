@@ -6,12 +6,11 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET};
+use chinthe_lab::{Lab, Node, Sandbox, TARGET};
 
-use crate::support::cluster::{SEED, file, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, backend, is_ready};
+use crate::support::scene::{self, SEED, WAIT_TIMEOUT, backend, file, is_ready, members};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
@@ -24,11 +23,7 @@ const REQUESTS: usize = 6;
 
 fn three(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
     let text = file(&[SEED], "500ms", "");
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(3)
-        .config(ConfigSource::Text(text))
-        .start()?;
+    let lab = scene::with_file(sandbox, text).nodes(3).start()?;
     await_all(&lab)?;
     Ok(lab)
 }

@@ -11,7 +11,7 @@ use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, is_ready};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
@@ -34,7 +34,7 @@ fn assert_weight(nodes: &[Node], weight: u16) -> Result<(), LabError> {
 }
 
 fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3))?;
     let nodes = scene.lab.nodes();
     let ha1 = scene.node("ha1")?;
     let ha3 = scene.node("ha3")?;
@@ -164,9 +164,9 @@ fn assert_dead_ha3_prevents_it(ha1: &Node) -> Outcome {
 }
 
 /// Three nodes. ha3 dies, and the others reload to `text`.
-fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Scene, Box<dyn Error>> {
+fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Cluster, Box<dyn Error>> {
     let file = ConfigSource::Text(with_ha3("192.168.56.23"));
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(3).config(file))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3).config(file))?;
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")

@@ -14,7 +14,7 @@ use rustix::process::{Signal, kill_process};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_vip, is_ready};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written),
@@ -27,7 +27,7 @@ pub(super) const TESTS: &[Test] = &[
 /// Kills the daemon of ha1, and lets another program `bind` one of its ports before the next daemon
 /// starts.
 fn crash_and_take_port<T: Send>(
-    scene: &Scene,
+    scene: &Cluster,
     bind: fn() -> io::Result<T>,
 ) -> Result<Option<T>, Box<dyn Error>> {
     let ha1 = scene.node("ha1")?;
@@ -49,7 +49,7 @@ fn crash_and_take_port<T: Send>(
 fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || TcpListener::bind("0.0.0.0:80"))?;
     await_problem(
@@ -78,7 +78,7 @@ fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
 }
 
 fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let other_program = crash_and_take_port(&scene, || UdpSocket::bind("192.168.56.21:7780"))?;
     scene.lab.wait_for("the error", WAIT_TIMEOUT, || {
@@ -92,7 +92,7 @@ fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: San
 }
 
 fn a_crashed_node_returns_although_its_admin_port_was_taken(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let _other_program = crash_and_take_port(&scene, || TcpListener::bind("127.0.0.1:7781"))?;
     scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
@@ -145,7 +145,7 @@ fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
 }
 
 fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     let processes =
         || Ok::<_, chinthe_lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::support::edit::Edit;
@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, term};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_script_gets_keepaliveds_arguments_and_no_privileges_until_the_stop),
@@ -33,14 +33,16 @@ fn file(node: &Node, name: &str) -> PathBuf {
 
 /// Starts a cluster whose `notify` is a script with these lines and permissions. Its output goes to
 /// the file `calls`.
-fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scene, Box<dyn Error>> {
+fn start(
+    sandbox: Sandbox,
+    options: &str,
+    lines: &str,
+    mode: u32,
+) -> Result<Cluster, Box<dyn Error>> {
     let text = DEFAULT_CONFIG
         .with_options("vip.0", "notify = ['/bin/sh', '/run/chinthe/script']")
         .with_options("vip.0", options);
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     for node in lab.nodes() {
         let script = format!("#!/bin/sh\nexec >> /run/chinthe/calls\n{lines}\n");
         for (name, text, mode) in [("script", &*script, mode), ("calls", "", 0o666)] {
@@ -49,10 +51,10 @@ fn start(sandbox: Sandbox, options: &str, lines: &str, mode: u32) -> Result<Scen
         }
         node.start()?;
     }
-    Ok(Scene::watch(lab)?)
+    Ok(Cluster::watch(lab)?)
 }
 
-fn await_last_call(scene: &Scene, node: &str, line: &str) -> Outcome {
+fn await_last_call(scene: &Cluster, node: &str, line: &str) -> Outcome {
     let calls = file(scene.node(node)?, "calls");
     let is_last =
         || fs::read_to_string(&calls).is_ok_and(|calls| calls.lines().last() == Some(line));

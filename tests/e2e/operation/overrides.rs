@@ -7,11 +7,11 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{Lab, LabError, Node, Sandbox, TARGET};
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, is_ready};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -58,7 +58,7 @@ fn admin_metric(node: &Node, web: &str, state: &str) -> Result<Option<f64>, LabE
 }
 
 /// Waits for so many answers to requests after `since`. Returns the number per backend.
-fn answers(scene: &Scene, since: Instant) -> Result<[u64; 2], LabError> {
+fn answers(scene: &Cluster, since: Instant) -> Result<[u64; 2], LabError> {
     const ENOUGH: u64 = 50;
     scene
         .lab
@@ -168,7 +168,7 @@ fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) 
 
 fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG.with("service.0.check.interval", "200ms");
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config))?;
     let ha2 = scene.node("ha2")?;
     let address = scene.lab.machine("ha2")?.address();
     let mut at = ["web1", "web2"].map(|web| scene.lab.machine(web).map(Sniffer::at));
@@ -219,7 +219,7 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
 fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     // The interval is so long that only an immediate check is in time.
     let config = DEFAULT_CONFIG.with("service.0.check.interval", "10m");
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config))?;
     let ha1 = scene.node("ha1")?;
     scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
         shows(ha1, "web1", "ready", "up")

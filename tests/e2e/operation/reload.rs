@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Instant;
 
-use chinthe_lab::{ClientPlan, ConfigSource, LabError, Node, Sandbox, TARGET};
+use chinthe_lab::{ClientPlan, LabError, Node, Sandbox, TARGET};
 
 use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
@@ -14,7 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
@@ -39,7 +39,7 @@ fn reloads(node: &Node, result: &str) -> Result<Option<f64>, LabError> {
 fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox) -> Outcome {
     const MANY: u32 = 100;
     let mut scene = scene::start(sandbox)?;
-    scene.client = scene.lab.client(ClientPlan::of(TARGET))?;
+    scene.parts.client = scene.lab.client(ClientPlan::of(TARGET))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
@@ -322,7 +322,7 @@ fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
             command.args(["run", "--config"]).arg(node.config());
         })?;
     }
-    let scene = Scene::watch(lab)?;
+    let scene = Cluster::watch(lab)?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
@@ -393,7 +393,7 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
 fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbox) -> Outcome {
     let config =
         format!("{DEFAULT_CONFIG}[[check]]\nname = 'old'\ncommand = ['true']\ninterval = '50ms'\n");
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let original = file(ha1)?;
@@ -435,7 +435,7 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     let ha2 = scene.node("ha2")?;
     let began = Instant::now();
     let original = file(ha1)?;
-    let cluster = |node: &Node| -> Result<(Option<i32>, String), Box<dyn Error>> {
+    let reload_cluster = |node: &Node| -> Result<(Option<i32>, String), Box<dyn Error>> {
         let output = node
             .command()
             .args(["reload", "--cluster", "--config"])
@@ -451,12 +451,12 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
         ha2.config(),
         original.with("vip.0.address", "192.168.56.70"),
     )?;
-    assert_eq!(cluster(ha2)?.0, Some(1));
+    assert_eq!(reload_cluster(ha2)?.0, Some(1));
 
     let other = original.with_options("service.0.backend.0", "weight = 2");
     fs::write(ha1.config(), &other)?;
     fs::write(ha2.config(), &other)?;
-    let (status, said) = cluster(ha1)?;
+    let (status, said) = reload_cluster(ha1)?;
     assert_eq!(status, Some(0), "{said}");
     assert!(
         said.starts_with("reloaded: myweb/web1: weight (config ")
@@ -480,7 +480,7 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     // The same from the other node. The requesting node doesn't reload a second time.
     fs::write(ha1.config(), &original)?;
     fs::write(ha2.config(), &original)?;
-    assert_eq!(cluster(ha2)?.0, Some(0));
+    assert_eq!(reload_cluster(ha2)?.0, Some(0));
     scene.lab.wait_for("ha1 to follow", WAIT_TIMEOUT, || {
         digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
     })?;

@@ -11,7 +11,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, file, ready, reload, term};
-use crate::support::scene::{self, Scene, WAIT_TIMEOUT, has_address};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(vips_and_services_come_and_go_without_a_loss),
@@ -60,7 +60,7 @@ fn a_hundred_reloads_of_vips_and_services_leak_nothing(sandbox: Sandbox) -> Outc
 }
 
 fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;

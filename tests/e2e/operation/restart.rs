@@ -3,13 +3,13 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, LabError, Sandbox};
+use chinthe_lab::{LabError, Sandbox};
 use rustix::process::{Signal, kill_process, test_kill_process};
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, FAILOVER, Scene, WAIT_TIMEOUT, has_vip};
+use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_late_daemon_keeps_the_vip_and_the_status_has_a_note).long(),
@@ -30,7 +30,7 @@ pub(super) const TESTS: &[Test] = &[
 const STOP: Duration = Duration::from_secs(2);
 
 /// Waits until daemon and guard of `node` have ended.
-fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
+fn await_end(scene: &Cluster, node: &str) -> Result<(), LabError> {
     let node = scene.node(node)?;
     node.wait_exit(WAIT_TIMEOUT)?;
     // The log ends when both processes have closed it.
@@ -43,7 +43,7 @@ fn await_end(scene: &Scene, node: &str) -> Result<(), LabError> {
 
 /// Its growth would stall all threads of the daemon during a burst of clients.
 fn the_descriptor_table_is_large_from_the_start(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
     let status = std::fs::read_to_string(format!("/proc/{}/status", scene.node("ha1")?.daemon()?))?;
     let size = status
         .lines()
@@ -212,7 +212,7 @@ fn without_a_drain_timeout_a_busy_holder_stops_in_less_than_two_seconds_too(
 ) -> Outcome {
     // By default the node waits for its open connections.
     let config = scene::DEFAULT_CONFIG.with_options("service.0", "drain_timeout = '0s'");
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config))?;
     let ha1 = scene.node("ha1")?;
     let _idle = scene
         .lab

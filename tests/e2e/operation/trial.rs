@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
+use chinthe_lab::{Lab, Node, Sandbox};
 
 use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
@@ -235,9 +235,7 @@ fn the_trial_of_1000_silent_backends_takes_two_timeouts(sandbox: Sandbox) -> Out
         format!("[[service.backend]]\nname = 'web{number}'\naddress = '192.168.56.11:80'\n")
     });
     let file = DEFAULT_CONFIG.to_owned() + &backends.collect::<String>();
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(file.clone()))
-        .start()?;
+    let lab = scene::with_file(sandbox, file.clone()).start()?;
     lab.wait_for("the nodes to be ready", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(is_ready)
     })?;

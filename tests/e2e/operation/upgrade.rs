@@ -20,7 +20,7 @@ use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::reload::{answers, change, digest, file, ready, term};
-use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -76,7 +76,7 @@ fn has_ended(process: Pid) -> bool {
 }
 
 /// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.
-fn assert_untouched(scene: &Scene, began: Instant, first_term: u64) -> Outcome {
+fn assert_untouched(scene: &Cluster, began: Instant, first_term: u64) -> Outcome {
     answers(scene, Instant::now(), 40)?;
     eprintln!(
         "answers {:?}, longest gap {:?}",
@@ -93,9 +93,9 @@ fn start(
     sandbox: Sandbox,
     nodes: usize,
     config: ConfigSource,
-) -> Result<(Scene, Instant, u64), Box<dyn Error>> {
+) -> Result<(Cluster, Instant, u64), Box<dyn Error>> {
     install(CHINTHE)?;
-    let scene = Scene::of(
+    let scene = Cluster::of(
         scene::default_cluster(sandbox)
             .program(INSTALLED)
             .nodes(nodes)
@@ -117,7 +117,7 @@ fn twenty_upgrades_in_a_row_lose_nothing_under_load(sandbox: Sandbox) -> Outcome
 /// Upgrades the holder so many times, and then each node once.
 fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Outcome {
     let (mut scene, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
-    scene.client = scene.lab.client(plan)?;
+    scene.parts.client = scene.lab.client(plan)?;
     let ha1 = scene.node("ha1")?;
     let mut sessions = Vec::new();
     let mut old = Vec::new();
@@ -489,8 +489,8 @@ fn the_previous_release_serves_until_all_its_nodes_are_restarted(sandbox: Sandbo
     install(&previous)?;
     // Without probes, only the unreadable messages show that the VIP may have a holder.
     let text = DEFAULT_CONFIG.with_options("vip.0", "probe = 'none'");
-    let cluster = scene::default_cluster(sandbox).program(INSTALLED);
-    let scene = Scene::of(cluster.config(ConfigSource::Text(text)))?;
+    let builder = scene::default_cluster(sandbox).program(INSTALLED);
+    let scene = Cluster::of(builder.config(ConfigSource::Text(text)))?;
     ready(&scene)?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;

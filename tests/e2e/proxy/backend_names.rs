@@ -6,14 +6,14 @@ use std::fs;
 use std::process::{Child, Stdio};
 use std::time::Instant;
 
-use chinthe_lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::{file, force};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(
@@ -81,14 +81,13 @@ fn start(
     sandbox: Sandbox,
     address: &str,
     records: &[&str],
-) -> Result<Option<(Scene, NameServer)>, Box<dyn Error>> {
+) -> Result<Option<(Cluster, NameServer)>, Box<dyn Error>> {
     let (cluster, _) = DEFAULT_CONFIG
         .split_once("[[service.backend]]")
         .ok_or("no backends")?;
     let config = format!("{cluster}[[service.backend]]\nname = \"web\"\naddress = \"{address}\"\n");
-    let lab = scene::default_cluster(sandbox)
+    let lab = scene::with_file(sandbox, config)
         .backends(3)
-        .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
     let Some(server) = NameServer::start(&lab, records)? else {
@@ -108,12 +107,12 @@ fn start(
             .succeed()?;
         node.start()?;
     }
-    Ok(Some((Scene::watch(lab)?, server)))
+    Ok(Some((Cluster::watch(lab)?, server)))
 }
 
 /// Waits until the client gets answers of exactly these web servers. No request that begins after
 /// `since` may fail.
-fn await_answers(scene: &Scene, since: Instant, webs: &[&str]) -> Outcome {
+fn await_answers(scene: &Cluster, since: Instant, webs: &[&str]) -> Outcome {
     let mut began = Instant::now();
     scene
         .lab

@@ -5,15 +5,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{
-    Client, ClientPlan, ConfigSource, Exchange, ExchangeFailure, Lab, LabError, Sandbox, TARGET,
-};
+use chinthe_lab::{Client, ClientPlan, Exchange, ExchangeFailure, Lab, LabError, Sandbox, TARGET};
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, backend, sum};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, sum};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -28,7 +26,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable).heavy(),
 ];
 
-fn is(scene: &Scene, node: &str, web: &str, health: &str) -> bool {
+fn is(scene: &Cluster, node: &str, web: &str, health: &str) -> bool {
     scene
         .node(node)
         .and_then(|node| backend(node, web))
@@ -121,7 +119,7 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
             scene.client.tally(back).answers.contains_key("web1")
                 && scene.client.tally(stopped).answered() > 100
         })?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let tally = scene.client.tally(stopped);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     let early = scene
@@ -169,7 +167,7 @@ fn no_request_fails_when_a_web_server_loses_its_cable(sandbox: Sandbox) -> Outco
         .wait_for("web2 to answer clients", WAIT_TIMEOUT, || {
             scene.client.tally(back).answers.contains_key("web2")
         })?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let tally = scene.client.tally(unplugged);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     scene.assert_one_answerer();
@@ -207,7 +205,7 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
         .wait_for("clients to be turned away", WAIT_TIMEOUT, || {
             scene.client.tally(down).failed() > 20
         })?;
-    scene.client.finish();
+    scene.parts.client.finish();
     let tally = scene.client.tally(down);
     let closed =
         |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
@@ -354,9 +352,7 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
     let config = DEFAULT_CONFIG
         .with("service.0.check.type", "exec")
         .with_options("service.0.check", "command = ['sleep', '0.3']");
-    let builder = scene::default_cluster(sandbox)
-        .nodes(1)
-        .config(ConfigSource::Text(config.clone()));
+    let builder = scene::with_file(sandbox, config.clone()).nodes(1);
     let lab = builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let address = ha1.machine().address();
@@ -406,10 +402,7 @@ fn clients_wait_while_the_only_backend_restarts(sandbox: Sandbox) -> Outcome {
     let (one, _) = DEFAULT_CONFIG
         .split_once("\n[[service.backend]]\nname = \"web2\"")
         .ok_or("no web2")?;
-    let lab = scene::default_cluster(sandbox)
-        .nodes(1)
-        .config(ConfigSource::Text(one.into()))
-        .start()?;
+    let lab = scene::with_file(sandbox, one).nodes(1).start()?;
     let mut client = client_of_the_vip(&lab, PACE)?;
     lab.wait_for("the client to be served", WAIT_TIMEOUT, || {
         client.first_answer().is_some()
@@ -462,10 +455,9 @@ fn fail_each(
 ) -> Result<Vec<Outage>, Box<dyn Error>> {
     let third = "\n[[service.backend]]\nname = \"web3\"\naddress = \"192.168.56.13:80\"\n";
     let config = format!("{DEFAULT_CONFIG}{third}");
-    let lab = scene::default_cluster(sandbox)
+    let lab = scene::with_file(sandbox, config)
         .nodes(1)
         .backends(3)
-        .config(ConfigSource::Text(config))
         .start()?;
     let mut client = client_of_the_vip(&lab, PACE / 2)?;
     let mut outages = Vec::new();

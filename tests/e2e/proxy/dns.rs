@@ -6,7 +6,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-use chinthe_lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox};
 
 use crate::support::harness::{Outcome, Test, endurance, is_installed, test_fn};
 use crate::support::problems::await_none;
@@ -124,8 +124,7 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
          backend = [{{ name = 'web1', address = '192.168.56.11:53' }}, {{ name = 'web2', address = '192.168.56.12:53' }}]"
     );
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config))
+    let lab = scene::with_file(sandbox, config)
         .without_daemons()
         .start()?;
     let ha1 = lab.node("ha1")?;

@@ -6,12 +6,12 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Command;
 
-use chinthe_lab::{ConfigSource, Lab, Sandbox};
+use chinthe_lab::{Lab, Sandbox};
 
 use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, holder, sum};
+use crate::support::scene::{self, WAIT_TIMEOUT, holder, sum};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] = &[
@@ -71,11 +71,7 @@ fn start(sandbox: Sandbox, cases: &[Case]) -> Result<Lab, Box<dyn std::error::Er
              [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:{port}\"\n"
         )?;
     }
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .nodes(1)
-        .backends(1)
-        .config(ConfigSource::Text(text));
+    let lab = scene::with_file(sandbox, text).nodes(1).backends(1);
     Ok(lab.start()?)
 }
 
@@ -652,10 +648,7 @@ backend = [{ name = "local", address = "127.0.0.1:8008" }]
 "#;
 
 fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox) -> Outcome {
-    let lab = Lab::builder(sandbox)
-        .program(CHINTHE)
-        .config(ConfigSource::Text(ON_ONE_NODE.into()))
-        .start()?;
+    let lab = scene::with_file(sandbox, ON_ONE_NODE).start()?;
     let problems = |name: &str| -> Vec<String> {
         let status = lab
             .node(name)

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, TcpStream};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox, TARGET};
+use chinthe_lab::{Lab, Machine, Sandbox, TARGET};
 
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
@@ -39,8 +39,7 @@ fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
          {{ name = 'web2', address = '192.168.56.12:{PORT}', backup = true }}]\n",
         INTERVAL.as_millis()
     );
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(config))
+    let lab = scene::with_file(sandbox, config)
         .without_daemons()
         .start()?;
     serve(lab.machine("web2")?)?;

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, TARGET_IPV6};
+use chinthe_lab::{Lab, Node, Sandbox, TARGET_IPV6};
 
 use crate::support::echo::{ask, serve_number, serve_udp};
 use crate::support::edit::Edit;
@@ -96,9 +96,7 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
              backend = [{{ name = 'a', address = '192.168.56.21:{PORT}' }}, {{ name = 'b', address = '192.168.56.22:{PORT}' }}]\n"
         )
     };
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(cluster.clone() + &service("tcp")))
-        .start()?;
+    let lab = scene::with_file(sandbox, cluster.clone() + &service("tcp")).start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {

@@ -19,7 +19,7 @@ use crate::support::program::Program;
 use crate::support::reload::file;
 use crate::support::reload::tell;
 use crate::support::scene::{
-    self, CHINTHE, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, is_ready, sum,
+    self, CHINTHE, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, is_ready, sum,
 };
 
 pub(super) const TESTS: &[Test] = &[
@@ -333,9 +333,7 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
     let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
     let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'one', address = '192.168.56.11:53' }]";
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text([cluster, service].concat()))
-        .start()?;
+    let lab = scene::with_file(sandbox, [cluster, service].concat()).start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
@@ -436,10 +434,10 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
     let service = "[[service]]\nname = 'game'\nlisten = ['0.0.0.0:5300']\nprotocol = 'udp'\nbalance = 'source'\n\
                    check = { type = 'none' }\nbackend = [{ name = 'web1', address = '192.168.56.11:5300' }, \
                    { name = 'web2', address = '192.168.56.12:5300' }]\n";
-    let scene = Scene::of(
-        scene::default_cluster(sandbox)
-            .config(ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"))),
-    )?;
+    let scene = Cluster::of(scene::with_file(
+        sandbox,
+        format!("{DEFAULT_CONFIG}{service}"),
+    ))?;
     for number in [1, 2] {
         let backend = scene.lab.machine(&format!("web{number}"))?.namespace();
         let socket = backend.within(|| UdpSocket::bind("0.0.0.0:5300"))?;

@@ -6,14 +6,14 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use chinthe_lab::{ConfigSource, Node, Sandbox};
+use chinthe_lab::{Node, Sandbox};
 
 use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::prometheus::{Prometheus, QUICK};
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_node_port_allows_only_its_level_and_is_closed_on_the_vip),
@@ -64,7 +64,7 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
             token.display()
         )
     };
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(file(""))))?;
+    let scene = Cluster::of(scene::with_file(sandbox, file("")))?;
     let ha1 = scene.node("ha1")?;
 
     let other_program = listen_on(ha1.machine(), HA1)?;
@@ -152,7 +152,7 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         "{DEFAULT_CONFIG}\n[admin]\nnode_port = 7781\nnode_access = 'read'\ncertificate_file = '{0}/node.pem'\nkey_file = '{0}/node.key'\n",
         directory.display()
     );
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Text(config)))?;
+    let scene = Cluster::of(scene::with_file(sandbox, config))?;
     let ha1 = scene.node("ha1")?;
     let ha2 = scene.node("ha2")?;
     let is_signed_by = |ca: &str| {

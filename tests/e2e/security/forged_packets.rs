@@ -12,11 +12,11 @@ use chinthe_lab::{Node, Sandbox};
 use rustix::process::{Signal, kill_process};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::support::active_cluster::Cluster;
+use crate::support::active_cluster::BehindRouter;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{Speaker, on_hub};
-use crate::support::scene::{self, WAIT_TIMEOUT};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).heavy(),
@@ -260,12 +260,12 @@ fn start(
     sandbox: Sandbox,
     speaker: Option<Speaker>,
     options: &str,
-) -> Result<Option<Cluster>, Box<dyn std::error::Error>> {
+) -> Result<Option<Cluster<BehindRouter>>, Box<dyn std::error::Error>> {
     if !is_installed("nft", "nftables") {
         return Ok(None);
     }
     let options = format!("local_ports = [{LOCAL}]\n{options}");
-    let Some(cluster) = Cluster::prepare(sandbox, 3, speaker, 1500, &options)? else {
+    let Some(cluster) = Cluster::behind_router(sandbox, 3, speaker, 1500, &options)? else {
         return Ok(None);
     };
     for node in cluster.lab.nodes() {
@@ -298,7 +298,7 @@ fn nothing_passes_the_firewall_or_multiplies_while_a_node_drains(sandbox: Sandbo
     cluster.await_holder(2)?;
     attack(&cluster, 2)?;
     assert!(
-        scene::has_address(cluster.node(1).machine(), cluster.vip[0]),
+        scene::has_address(cluster.ha(1).machine(), cluster.vip[0]),
         "the draining has ended too early"
     );
     Ok(())
@@ -334,7 +334,7 @@ fn ttls() -> impl Iterator<Item = u8> {
 }
 
 /// Sends all packets to the first two nodes. `ring` is the number of nodes that pass packets on.
-fn attack(cluster: &Cluster, ring: usize) -> Outcome {
+fn attack(cluster: &Cluster<BehindRouter>, ring: usize) -> Outcome {
     let nodes = cluster.lab.nodes();
     let stranger = Stranger::new()?;
     let admitted = Capture::behind_firewall(nodes)?;
@@ -466,7 +466,7 @@ fn attack_from_blocked_network(sandbox: Sandbox, speaker: Option<Speaker>) -> Ou
             "ip address add 10.7.0.{host}/24 dev side; ip address add fd07::{host}/64 dev side nodad; ip link set side up"
         )
     };
-    let ha1 = cluster.node(1);
+    let ha1 = cluster.ha(1);
     let stranger = Stranger::new()?;
     on_hub(&format!(
         "ip link add side type veth peer name side netns {}; {}",
@@ -531,7 +531,7 @@ fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: S
     let Some(cluster) = start(sandbox, Some(Speaker::Bird), "")? else {
         return Ok(());
     };
-    let ha1 = cluster.node(1);
+    let ha1 = cluster.ha(1);
     let own = cluster.addresses(1);
     let peer = cluster.addresses(2)[0];
     let stranger = Stranger::new()?;

@@ -13,7 +13,7 @@ use chinthe_core::guard::{
 };
 use chinthe_core::timing::{SLOWEST, Timing};
 use chinthe_core::{ConnectionList, Incarnation, Mac, MemberId, TcpConnection, Time, VipId};
-use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
+use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 use chinthe_privileged::forwarding::{
     self, Connection, ConnectionChange, DesiredState, ForwarderReport, Frontend, Message,
 };
@@ -72,10 +72,7 @@ struct Attacker {
 
 impl Attacker {
     fn take_over(sandbox: Sandbox) -> Fallible<Self> {
-        let lab = scene::default_cluster(sandbox)
-            .nodes(1)
-            .config(ConfigSource::Text(CONFIG.into()))
-            .start()?;
+        let lab = scene::with_file(sandbox, CONFIG).nodes(1).start()?;
         let node = lab.node("ha1")?;
         lab.wait_for("the VIP", WAIT_TIMEOUT, || {
             is_ready(node) && has_address(node.machine(), VIP.into())

@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-use chinthe_lab::{ConfigSource, Lab, Sandbox, TARGET_IPV6};
+use chinthe_lab::{Lab, Sandbox, TARGET_IPV6};
 use socket2::{Domain, Socket, Type};
 
 use super::forged_packets::{ACK, SYN, Stranger, checksum, ip_packet, octets};
@@ -153,8 +153,7 @@ impl Target {
                  {{ name = 'ipv6', address = '[fd56::11]:{BACKEND_PORT}' }}]"
             )?;
         }
-        let lab = scene::default_cluster(sandbox)
-            .config(ConfigSource::Text(config))
+        let lab = scene::with_file(sandbox, config)
             .without_daemons()
             .start()?;
         racks::connect_client(&lab, 1500)?;

@@ -15,7 +15,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, Scene, WAIT_TIMEOUT, is_ready};
+use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
@@ -137,7 +137,7 @@ fn the_status_names_each_process_that_could_not_be_confined(sandbox: Sandbox) ->
 }
 
 fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
-    let scene = Scene::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     let forwarder = scene.node("ha1")?.forwarder()?;
     assert!(
         capabilities(forwarder, ALL_SETS)?
@@ -188,7 +188,7 @@ fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Out
         "user = 'root'"
     };
     let config = ConfigSource::Text(format!("{user}\n{DEFAULT_CONFIG}"));
-    let scene = Scene::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
+    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
     let ha1 = scene.node("ha1")?;
     let mut reader = ha1.machine().command("setpriv");
     reader.args([
@@ -302,11 +302,7 @@ fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
     let file = |access: &str| {
         format!("{DEFAULT_CONFIG}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n")
     };
-    let scene = Scene::of(
-        scene::default_cluster(sandbox)
-            .nodes(1)
-            .config(ConfigSource::Text(file("read"))),
-    )?;
+    let scene = Cluster::of(scene::with_file(sandbox, file("read")).nodes(1))?;
     let ha1 = scene.node("ha1")?;
     // A socket that keeps its inode was never closed. The beacons' port is open to all users
     // anyway.

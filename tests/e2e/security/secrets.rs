@@ -12,7 +12,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::problems;
 use crate::support::program::Program;
 use crate::support::reload::answers;
-use crate::support::scene::{self, Scene, WAIT_TIMEOUT, transitions};
+use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, transitions};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     a_rotation_waits_for_all_nodes_and_causes_no_transition
@@ -45,7 +45,7 @@ fn interrupt(mut rotation: Child, late: &str) -> Outcome {
 }
 
 /// Waits until this many nodes report that they accept two secrets, and both are alive.
-fn await_change(scene: &Scene, expected: usize) -> Outcome {
+fn await_change(scene: &Cluster, expected: usize) -> Outcome {
     for node in scene.lab.nodes() {
         scene.lab.wait_for(
             &format!("{} to know of {expected} changes", node.name()),

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{ConfigSource, LabError, Node, Sandbox, holds_within};
+use chinthe_lab::{LabError, Node, Sandbox, holds_within};
 use chinthe_wire::secret_id;
 
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::scene::{
-    self, DEFAULT_CONFIG, Scene, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum,
+    self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum,
 };
 use crate::support::sniffer::Sniffer;
 
@@ -54,7 +54,7 @@ const FORGED: usize = 10_000;
 const MANY: u64 = 200;
 
 /// The default cluster with a third machine whose daemon isn't started.
-fn start_with_a_third(sandbox: Sandbox) -> Result<Scene, LabError> {
+fn start_with_a_third(sandbox: Sandbox) -> Result<Cluster, LabError> {
     let lab = scene::default_cluster(sandbox)
         .nodes(3)
         .without_daemons()
@@ -62,11 +62,11 @@ fn start_with_a_third(sandbox: Sandbox) -> Result<Scene, LabError> {
     for name in ["ha1", "ha2"] {
         lab.node(name)?.start()?;
     }
-    Scene::watch(lab)
+    Cluster::watch(lab)
 }
 
 /// Values that must not change: each node's transitions and members.
-fn account(scene: &Scene) -> Result<Vec<(f64, f64, String)>, LabError> {
+fn account(scene: &Cluster) -> Result<Vec<(f64, f64, String)>, LabError> {
     let account = |name: &str| {
         let node = scene.node(name)?;
         let transitions = sum(node, "chinthe_vip_transitions_total", &[])?;
@@ -95,7 +95,7 @@ fn rejected(node: &Node, reason: &str) -> f64 {
 /// Waits until ha1 and ha2 have each rejected at least `some` datagrams, and checks that nothing
 /// else has changed.
 fn assert_refused(
-    scene: &Scene,
+    scene: &Cluster,
     reason: &str,
     some: f64,
     deed: impl FnOnce() -> Outcome,
@@ -191,10 +191,7 @@ fn of_two_nodes_without_communication_one_takes_an_ipv6_vip(sandbox: Sandbox) ->
 /// ARP or ND packets.
 fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
     let text = DEFAULT_CONFIG.with("vip.0.address", vip.to_string());
-    let lab = scene::default_cluster(sandbox)
-        .config(ConfigSource::Text(text))
-        .without_daemons()
-        .start()?;
+    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let secret = wrong_secret(ha2)?;
@@ -262,7 +259,7 @@ fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
     let socket = client
         .namespace()
         .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
-    let targets = |scene: &Scene| -> Result<Vec<SocketAddrV4>, LabError> {
+    let targets = |scene: &Cluster| -> Result<Vec<SocketAddrV4>, LabError> {
         let mut targets = vec![SocketAddrV4::new(GROUP, BEACONS)];
         for name in ["ha1", "ha2"] {
             let address = scene.lab.machine(name)?.address();

@@ -14,7 +14,7 @@ use crate::support::firewall::await_spreading;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{VIP, WAIT_TIMEOUT};
+use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::{racks, scene};
 
 /// The port at which the backend returns all bytes, by TCP and by UDP.
@@ -23,17 +23,16 @@ pub(crate) const ECHO_PORT: u16 = 9001;
 /// A block needs many packets of the largest size.
 pub(crate) const BLOCK: usize = 32 * 1024;
 
-/// A lab with the client behind a router, and the VIP's addresses.
-pub(crate) struct Cluster {
-    pub(crate) lab: Lab,
+/// The parts of a cluster whose client is behind a router.
+pub(crate) struct BehindRouter {
     pub(crate) vip: [IpAddr; 2],
     pub(crate) is_routed: bool,
 }
 
-impl Cluster {
+impl Cluster<BehindRouter> {
     /// Starts everything except the daemons. `options` are lines of the VIP. `None` if the routing
     /// daemon is missing.
-    pub(crate) fn prepare(
+    pub(crate) fn behind_router(
         sandbox: Sandbox,
         nodes: usize,
         speaker: Option<Speaker>,
@@ -60,19 +59,18 @@ impl Cluster {
             None => racks::connect_segment(&lab)?,
         }
         serve_echoes(&lab)?;
-        Ok(Some(Self {
-            lab,
-            vip,
-            is_routed: speaker.is_some(),
-        }))
+        let is_routed = speaker.is_some();
+        let parts = BehindRouter { vip, is_routed };
+        Ok(Some(Self { parts, lab }))
     }
 
     /// Starts a cluster in which all nodes serve.
-    pub(crate) fn start(
+    pub(crate) fn start_active(
         sandbox: Sandbox,
         speaker: Option<Speaker>,
     ) -> Result<Option<Self>, Box<dyn Error>> {
-        let Some(cluster) = Self::prepare(sandbox, 3, speaker, 1500, "active = 'all'")? else {
+        let Some(cluster) = Self::behind_router(sandbox, 3, speaker, 1500, "active = 'all'")?
+        else {
             return Ok(None);
         };
         cluster.lab.nodes().iter().try_for_each(Node::start)?;
@@ -81,13 +79,14 @@ impl Cluster {
         Ok(Some(cluster))
     }
 
-    pub(crate) fn node(&self, number: usize) -> &Node {
+    /// The node with this number: 1 is ha1.
+    pub(crate) fn ha(&self, number: usize) -> &Node {
         &self.lab.nodes()[number - 1]
     }
 
     /// A node's own IPv4 and IPv6 address on the network through which clients reach it.
     pub(crate) fn addresses(&self, number: usize) -> [IpAddr; 2] {
-        let machine = self.node(number).machine();
+        let machine = self.ha(number).machine();
         if self.is_routed {
             [
                 [10, 0, number as u8, 2].into(),
@@ -104,7 +103,7 @@ impl Cluster {
 
     /// Runs a command of chinthe on a node.
     pub(crate) fn tell(&self, number: usize, words: &str) -> Result<String, chinthe_lab::LabError> {
-        self.node(number).command().args(words.split(' ')).succeed()
+        self.ha(number).command().args(words.split(' ')).succeed()
     }
 
     /// Waits until these nodes, and the router or the holder, give new connections to exactly
@@ -112,7 +111,7 @@ impl Cluster {
     pub(crate) fn await_shares(&self, nodes: &[usize]) -> Outcome {
         let names: Vec<String> = nodes.iter().map(|number| format!("ha{number}")).collect();
         let agrees = |number: &usize| {
-            let status = self.node(*number).status().unwrap_or_default();
+            let status = self.ha(*number).status().unwrap_or_default();
             status["vips"][0]["shares"]
                 .as_object()
                 .is_some_and(|shares| shares.keys().eq(&names))
@@ -129,7 +128,7 @@ impl Cluster {
     }
 
     pub(crate) fn await_holder(&self, number: usize) -> Outcome {
-        let node = self.node(number);
+        let node = self.ha(number);
         Ok(self.lab.wait_for("the holder", WAIT_TIMEOUT, || {
             scene::holder(node).as_deref() == Some(node.name())
         })?)
@@ -137,13 +136,7 @@ impl Cluster {
 
     pub(crate) fn await_well(&self) -> Outcome {
         let is_well = |node: &Node| node.command().arg("status").succeed().is_ok();
-        if self
-            .lab
-            .wait_for("all to be well", WAIT_TIMEOUT, || {
-                self.lab.nodes().iter().all(is_well)
-            })
-            .is_err()
-        {
+        if self.await_all("all to be well", is_well).is_err() {
             self.lab
                 .nodes()
                 .iter()
@@ -160,9 +153,7 @@ impl Cluster {
                 .exit_with(&[3])
                 .is_ok_and(|all| all.contains(text))
         };
-        Ok(self
-            .lab
-            .wait_for(text, WAIT_TIMEOUT, || self.lab.nodes().iter().all(reports))?)
+        self.await_all(text, reports)
     }
 
     pub(crate) fn on_client<T: Send>(
@@ -192,7 +183,7 @@ impl Cluster {
         let series = format!("chinthe_service_connections_{metric}{{service=\"{service}\"}}");
         nodes
             .iter()
-            .map(|node| Ok(self.node(*node).metric(&series)?.ok_or("no such series")? as usize))
+            .map(|node| Ok(self.ha(*node).metric(&series)?.ok_or("no such series")? as usize))
             .collect()
     }
 

@@ -8,7 +8,7 @@ use chinthe_lab::{Lab, Machine, Node};
 
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::{Scene, WAIT_TIMEOUT, holder};
+use crate::support::scene::{Cluster, WAIT_TIMEOUT, holder};
 
 /// Runs nft(8), which has to succeed. Returns its output.
 pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
@@ -22,7 +22,7 @@ pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn E
     Ok(String::from_utf8(output.stdout)?)
 }
 
-pub(crate) fn await_table(scene: &Scene, node: &Node, table: &str) -> Outcome {
+pub(crate) fn await_table(scene: &Cluster, node: &Node, table: &str) -> Outcome {
     let is_listed =
         || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
     Ok(scene.lab.wait_for(table, WAIT_TIMEOUT, is_listed)?)

@@ -10,7 +10,7 @@ use chinthe_lab::{Lab, LabError, Node};
 
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{Scene, WAIT_TIMEOUT, backend};
+use crate::support::scene::{Cluster, WAIT_TIMEOUT, backend};
 
 /// Runs `chinthe reload` on `node`. Returns its exit status and output.
 pub(crate) fn reload(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
@@ -76,7 +76,7 @@ pub(crate) fn shows(node: &Node, web: &str, health: &str) -> bool {
 }
 
 /// Waits until both backends are up and ha1 serves them.
-pub(crate) fn ready(scene: &Scene) -> Result<(), LabError> {
+pub(crate) fn ready(scene: &Cluster) -> Result<(), LabError> {
     let ha1 = scene.node("ha1")?;
     scene
         .lab
@@ -88,7 +88,7 @@ pub(crate) fn ready(scene: &Scene) -> Result<(), LabError> {
 }
 
 /// Waits for so many answers to requests after `since`. No request may fail.
-pub(crate) fn answers(scene: &Scene, since: Instant, enough: u64) -> Result<[u64; 2], LabError> {
+pub(crate) fn answers(scene: &Cluster, since: Instant, enough: u64) -> Result<[u64; 2], LabError> {
     let tally = || scene.client.tally(since);
     scene
         .lab

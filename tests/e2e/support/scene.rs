@@ -1,7 +1,8 @@
-//! The usual start of a test: the default cluster with running daemons, a client and an ARP
-//! monitor.
+//! The cluster of a test. The usual one has two running nodes, a client and an ARP monitor.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::ops::Deref;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{ArpMonitor, Sandbox, Sessions, TARGET};
@@ -10,6 +11,7 @@ use chinthe_lab::{
 };
 use serde_json::Value;
 
+use crate::support::harness::Outcome;
 use crate::support::program::Program;
 
 /// The time limit for conditions whose duration isn't tested.
@@ -38,19 +40,73 @@ pub(crate) const DEFAULT_CONFIG: &str = include_str!("../../../config/post.toml"
 /// The path of the program.
 pub(crate) const CHINTHE: &str = env!("CARGO_BIN_EXE_chinthe");
 
-/// A running cluster with its client and ARP monitor.
-pub(crate) struct Scene {
-    // Dropped before the lab, because it runs on the lab's machines.
+/// A lab, and the parts that a test runs on it. A topic with parts of its own adds its methods in
+/// an `impl Cluster<ItsParts>`. The fields of the parts can be read as those of the cluster.
+pub(crate) struct Cluster<P = Observers> {
+    // Dropped before the lab, because they run on the lab's machines.
+    pub(crate) parts: P,
+    pub(crate) lab: Lab,
+}
+
+/// The usual parts of a cluster.
+pub(crate) struct Observers {
     pub(crate) client: Client,
     pub(crate) arp_monitor: ArpMonitor,
-    pub(crate) lab: Lab,
+}
+
+impl<P> Deref for Cluster<P> {
+    type Target = P;
+
+    fn deref(&self) -> &P {
+        &self.parts
+    }
+}
+
+impl<P> Cluster<P> {
+    /// The node with this name.
+    pub(crate) fn node(&self, name: &str) -> Result<&Node, LabError> {
+        self.lab.node(name)
+    }
+
+    /// Waits up to [`WAIT_TIMEOUT`] for a condition. `what` is its name in the error.
+    pub(crate) fn wait_for(
+        &self,
+        what: &str,
+        condition: impl FnMut() -> bool,
+    ) -> Result<(), LabError> {
+        self.lab.wait_for(what, WAIT_TIMEOUT, condition)
+    }
+
+    /// Waits until all nodes meet a condition at the same time.
+    pub(crate) fn await_all(&self, what: &str, condition: impl Fn(&Node) -> bool) -> Outcome {
+        Ok(self.wait_for(what, || self.lab.nodes().iter().all(&condition))?)
+    }
+
+    /// Waits until all nodes report that `name` holds the VIP.
+    pub(crate) fn await_reported_holder(&self, name: &str) -> Outcome {
+        self.await_all(&format!("{name} to hold the VIP"), |node| {
+            holder(node).as_deref() == Some(name)
+        })
+    }
+
+    /// Runs `chinthe move` on ha1, and waits until all nodes report the new holder.
+    pub(crate) fn move_vip(&self, to: &str) -> Outcome {
+        let mut command = self.node("ha1")?.command();
+        command.args(["move", "vi_1", to]).succeed()?;
+        self.await_reported_holder(to)
+    }
 }
 
 /// The default cluster with the real daemon, to be changed before it starts.
 pub(crate) fn default_cluster(sandbox: Sandbox) -> Builder {
+    with_file(sandbox, DEFAULT_CONFIG)
+}
+
+/// The default cluster with another configuration file.
+pub(crate) fn with_file(sandbox: Sandbox, text: impl Into<String>) -> Builder {
     Lab::builder(sandbox)
         .program(CHINTHE)
-        .config(ConfigSource::Text(DEFAULT_CONFIG.into()))
+        .config(ConfigSource::Text(text.into()))
 }
 
 /// The default cluster with a short `hang_timeout`, so that the fence closes seconds before a lease
@@ -68,11 +124,20 @@ pub(crate) fn requests_to(target: impl Into<SocketAddr>) -> ClientPlan {
 }
 
 /// Starts the default cluster. Returns when ha1 holds the VIP and the client is served.
-pub(crate) fn start(sandbox: Sandbox) -> Result<Scene, LabError> {
-    Scene::of(default_cluster(sandbox))
+pub(crate) fn start(sandbox: Sandbox) -> Result<Cluster, LabError> {
+    Cluster::of(default_cluster(sandbox))
 }
 
-impl Scene {
+impl Cluster {
+    /// Combines the parts, and waits for nothing.
+    pub(crate) fn observed(client: Client, arp_monitor: ArpMonitor, lab: Lab) -> Self {
+        let parts = Observers {
+            client,
+            arp_monitor,
+        };
+        Self { parts, lab }
+    }
+
     /// Starts a cluster. Returns when ha1 holds the VIP and the client is served.
     pub(crate) fn of(builder: Builder) -> Result<Self, LabError> {
         Self::watch(builder.start()?)
@@ -87,11 +152,7 @@ impl Scene {
     pub(crate) fn watch_at(lab: Lab, target: SocketAddr) -> Result<Self, LabError> {
         let arp_monitor = lab.arp_monitor(target.ip())?;
         let client = lab.client(requests_to(target))?;
-        let scene = Self {
-            client,
-            arp_monitor,
-            lab,
-        };
+        let scene = Self::observed(client, arp_monitor, lab);
         scene.await_home()?;
         // Another node may have been ready first.
         scene.await_drained()?;
@@ -113,11 +174,6 @@ impl Scene {
             .wait_for("the end of the draining", WAIT_TIMEOUT, || {
                 self.lab.nodes().iter().all(is_drained)
             })
-    }
-
-    /// The node with this name.
-    pub(crate) fn node(&self, name: &str) -> Result<&Node, LabError> {
-        self.lab.node(name)
     }
 
     /// Waits until ha1 holds the VIP, all running nodes report it, and the client is served.
@@ -299,4 +355,55 @@ pub(crate) fn has_address(machine: &Machine, address: IpAddr) -> bool {
         .namespace()
         .within(|| UdpSocket::bind((address, 0)))
         .is_ok()
+}
+
+/// The address of ha1.
+pub(crate) const SEED: &str = "192.168.56.21";
+
+/// The configuration of a cluster whose nodes get their names from `--node`. Priorities fall from
+/// ha1 on.
+pub(crate) fn file(seeds: &[&str], probe_interval: &str, more: &str) -> String {
+    let seeds: Vec<String> = seeds.iter().map(|seed| format!("\"{seed}\"")).collect();
+    format!(
+        r#"
+[cluster]
+name = "myweb"
+seeds = [{}]
+secret_file = "/etc/chinthe/secret"
+{more}
+[[vip]]
+name = "vi_1"
+address = "192.168.56.69/24"
+interface = "eth1"
+priority = {{ ha1 = 105, ha2 = 104 }}
+track = [{{ service = "myweb", weight = 2 }}]
+
+[[service]]
+name = "myweb"
+listen = ["0.0.0.0:80"]
+check = {{ type = "tcp", interval = "{probe_interval}", fall = 3, rise = 2 }}
+
+[[service.backend]]
+name = "web1"
+address = "192.168.56.11:80"
+
+[[service.backend]]
+name = "web2"
+address = "192.168.56.12:80"
+"#,
+        seeds.join(", ")
+    )
+}
+
+/// The states of all members in the status of `node`. Empty while it doesn't answer.
+pub(crate) fn members(node: &Node) -> BTreeMap<String, String> {
+    let Ok(status) = node.status() else {
+        return BTreeMap::new();
+    };
+    let members = status["members"].as_array().cloned().unwrap_or_default();
+    let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
+    members
+        .iter()
+        .map(|member| (text(&member["name"]), text(&member["state"])))
+        .collect()
 }

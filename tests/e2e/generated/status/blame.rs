@@ -5,17 +5,18 @@
 
 use chinthe_lab::Machine;
 
-use super::cluster::Cluster;
+use super::cluster::Planned;
 use super::files::POOL_NAME;
 use super::observation::{Finding, Observation, Problem};
 use super::plan::{FIRST_HOLDER, Fault, Plan, Setup};
 use super::violation::{Violation, Violations};
 use crate::support::alerting::Alert;
+use crate::support::scene::Cluster;
 
 /// The lab has no such machine or program, so these words mean one of the cluster's own nodes.
 const STRANGERS: [&str; 3] = ["another machine", "another program", "outside the cluster"];
 
-pub(super) fn check(cluster: &Cluster, seen: &Observation, found: &mut Violations) {
+pub(super) fn check(cluster: &Cluster<Planned>, seen: &Observation, found: &mut Violations) {
     for (node, status) in &seen.statuses {
         for problem in &status.problems {
             if let Some(violation) = judge_problem(cluster, problem) {
@@ -35,7 +36,7 @@ pub(super) fn check(cluster: &Cluster, seen: &Observation, found: &mut Violation
     }
 }
 
-fn judge_problem(cluster: &Cluster, problem: &Problem) -> Option<Violation> {
+fn judge_problem(cluster: &Cluster<Planned>, problem: &Problem) -> Option<Violation> {
     let plan = &cluster.plan;
     let message = &problem.message;
     if let Some((_, rest)) = message.split_once("firewall") {
@@ -53,7 +54,7 @@ fn judge_problem(cluster: &Cluster, problem: &Problem) -> Option<Violation> {
     is_wrong.then_some(Violation::StatusBlamesMachine)
 }
 
-fn alert_blames_intact_machine(cluster: &Cluster, alert: &Alert) -> bool {
+fn alert_blames_intact_machine(cluster: &Cluster<Planned>, alert: &Alert) -> bool {
     let plan = &cluster.plan;
     let labels = format!("{:?}", alert.values());
     // Without a primary, the check really fails on each replica.
@@ -64,7 +65,7 @@ fn alert_blames_intact_machine(cluster: &Cluster, alert: &Alert) -> bool {
     names_only_intact_machines(cluster, &labels) || names_intact_backend(cluster, &labels)
 }
 
-fn judge_finding(cluster: &Cluster, finding: &Finding) -> Option<Violation> {
+fn judge_finding(cluster: &Cluster<Planned>, finding: &Finding) -> Option<Violation> {
     let plan = &cluster.plan;
     let message = &finding.message;
     // These findings repeat the status.
@@ -103,14 +104,14 @@ fn names_stranger(text: &str) -> bool {
     STRANGERS.iter().any(|words| text.contains(words))
 }
 
-fn names_only_intact_machines(cluster: &Cluster, text: &str) -> bool {
+fn names_only_intact_machines(cluster: &Cluster<Planned>, text: &str) -> bool {
     let named = named_machines(cluster, text);
     let names_faulty_pool = text.contains(POOL_NAME) && cluster.plan.is_on_backends();
     let names_faulty = names_faulty_pool || named.iter().any(|name| cluster.plan.is_faulty(name));
     !named.is_empty() && !names_faulty
 }
 
-fn names_intact_backend(cluster: &Cluster, text: &str) -> bool {
+fn names_intact_backend(cluster: &Cluster<Planned>, text: &str) -> bool {
     let plan = &cluster.plan;
     // A node without a route to the backends reports them as down.
     if plan.has(&[Fault::BackendsUnreachable]) {
@@ -123,7 +124,7 @@ fn names_intact_backend(cluster: &Cluster, text: &str) -> bool {
 }
 
 /// The nodes and backends whose name or address is in the text.
-fn named_machines(cluster: &Cluster, text: &str) -> Vec<&'static str> {
+fn named_machines(cluster: &Cluster<Planned>, text: &str) -> Vec<&'static str> {
     let is_named = |machine: &Machine| {
         let words = [
             machine.name().to_owned(),

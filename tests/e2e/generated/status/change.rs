@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use chinthe_lab::{Node, TARGET_IPV6};
 
-use super::cluster::Cluster;
+use super::cluster::Planned;
 use super::files::{self, BACKEND_PORT, PROCESS_NAME};
 use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Mistake, Plan};
 use super::violation::{Violation, Violations};
@@ -14,14 +14,14 @@ use super::wire::{Wire, forget_holder};
 use super::{OBSERVATION_TIME, SETTLE_TIME, bystander, let_pass};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::Outcome;
-use crate::support::scene::VIP;
+use crate::support::scene::{Cluster, VIP};
 
 /// No machine listens at this port.
 const WRONG_PORT: u16 = 8001;
 
 /// Reloads the mistaken file, and then the right one again.
 pub(super) fn check(
-    cluster: &Cluster,
+    cluster: &Cluster<Planned>,
     wire: &Wire,
     mistake: Mistake,
     found: &mut Violations,
@@ -54,7 +54,7 @@ pub(super) fn check(
     Ok(())
 }
 
-fn write_files(cluster: &Cluster, text: &str) -> Outcome {
+fn write_files(cluster: &Cluster<Planned>, text: &str) -> Outcome {
     for name in cluster.plan.running_nodes() {
         fs::write(cluster.lab.node(name)?.config(), text)?;
     }

@@ -18,9 +18,10 @@ use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::harness::Outcome;
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
-pub(super) struct Cluster {
+/// The parts of a cluster that runs a plan.
+pub(super) struct Planned {
     pub(super) plan: Plan,
     /// The backends or the local programs, by machine and port.
     servers: BTreeMap<(&'static str, u16), Vec<Server>>,
@@ -30,10 +31,9 @@ pub(super) struct Cluster {
     idle_clients: Vec<TcpStream>,
     drained: Vec<&'static str>,
     powered_off: Vec<&'static str>,
-    pub(super) lab: Lab,
 }
 
-impl Cluster {
+impl Cluster<Planned> {
     pub(super) fn start(sandbox: Sandbox, plan: &Plan) -> Result<Self, Box<dyn Error>> {
         // Each machine inherits the mounts of the sandbox.
         let hosts = sandbox.directory().join("hosts");
@@ -53,15 +53,15 @@ impl Cluster {
             .config(ConfigSource::Text(files::configuration(plan)))
             .without_daemons()
             .start()?;
-        let mut cluster = Self {
+        let parts = Planned {
             plan: plan.clone(),
             servers: BTreeMap::new(),
             process,
             idle_clients: Vec::new(),
             drained: Vec::new(),
             powered_off: Vec::new(),
-            lab,
         };
+        let mut cluster = Self { parts, lab };
         for name in plan.setup.backends().iter().chain(&[bystander::BACKEND]) {
             cluster.start_servers(name, &[BACKEND_PORT])?;
         }
@@ -82,7 +82,8 @@ impl Cluster {
             let servers = ips
                 .iter()
                 .map(|ip| Server::start(machine, (*ip, port).into()));
-            self.servers
+            self.parts
+                .servers
                 .insert((name, port), servers.collect::<Result<_, _>>()?);
         }
         self.set_process(name, true)
@@ -130,7 +131,7 @@ impl Cluster {
             self.cause_fault_on(name, fault)?;
         }
         match fault {
-            Fault::Drained => self.plan.faulty.clone_from(&self.drained),
+            Fault::Drained => self.parts.plan.faulty.clone_from(&self.parts.drained),
             Fault::InvalidClusterReload => {
                 let node = self.lab.node(self.plan.nodes[0])?;
                 node.command()
@@ -156,7 +157,11 @@ impl Cluster {
             }
             Fault::ProgramStops => {
                 for &port in self.faulty_ports() {
-                    let servers = self.servers.remove(&(name, port)).ok_or("no such server")?;
+                    let servers = self
+                        .parts
+                        .servers
+                        .remove(&(name, port))
+                        .ok_or("no such server")?;
                     servers.into_iter().try_for_each(Server::stop)?;
                 }
                 self.set_process(name, !self.faulty_ports().contains(&CHECKED_PORT))?;
@@ -169,7 +174,8 @@ impl Cluster {
                     _ => (machine.address(), CHECKED_PORT).into(),
                 };
                 for _ in 0..MAX_CONNECTIONS {
-                    self.idle_clients
+                    self.parts
+                        .idle_clients
                         .push(connect(self.lab.machine("client")?, address)?);
                 }
             }
@@ -212,7 +218,7 @@ impl Cluster {
 
     fn set_servers(&self, name: &'static str, state: State) {
         for &port in self.faulty_ports() {
-            for server in &self.servers[&(name, port)] {
+            for server in &self.parts.servers[&(name, port)] {
                 server.set(state);
             }
         }
@@ -287,7 +293,7 @@ impl Cluster {
         let is_drained =
             node.metric(&format!("chinthe_member_drained{{member=\"{name}\"}}"))? == Some(1.0);
         if output.status.success() || is_drained {
-            self.drained.push(name);
+            self.parts.drained.push(name);
         }
         Ok(output.status.success())
     }
@@ -297,25 +303,27 @@ impl Cluster {
             Ok(node) => node.power_off()?,
             Err(_) => self.lab.machine(name)?.remove_interface()?,
         }
-        self.servers.retain(|(machine, _), _| *machine != name);
-        self.powered_off.push(name);
+        self.parts
+            .servers
+            .retain(|(machine, _), _| *machine != name);
+        self.parts.powered_off.push(name);
         Ok(())
     }
 
     /// Removes the fault, powers all machines on, and ends all drains.
     pub(super) fn repair(&mut self) -> Outcome {
-        self.idle_clients.clear();
+        self.parts.idle_clients.clear();
         for node in self.lab.nodes() {
             fs::write(node.config(), files::configuration(&self.plan))?;
         }
         for name in self.plan.faulty.clone() {
             if let Some((fault, _)) = self.plan.fault
-                && !self.powered_off.contains(&name)
+                && !self.parts.powered_off.contains(&name)
             {
                 self.repair_on(name, fault)?;
             }
         }
-        for name in self.powered_off.clone() {
+        for name in self.parts.powered_off.clone() {
             self.lab.machine(name)?.boot()?;
             if self.plan.nodes.contains(&name) {
                 self.start_node(name)?;
@@ -323,7 +331,7 @@ impl Cluster {
                 self.start_servers(name, &[BACKEND_PORT])?;
             }
         }
-        for name in &self.drained {
+        for name in &self.parts.drained {
             let mut ready = self.lab.node(name)?.command();
             ready.args(["ready", "--node", name]);
             // The node may still be starting.

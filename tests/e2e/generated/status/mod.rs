@@ -43,7 +43,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Node, Sandbox, holds_within};
 
-use self::cluster::Cluster;
+use self::cluster::Planned;
 use self::observation::{Observation, Problem, Status};
 use self::plan::{FIRST_HOLDER, Plan};
 use self::violation::{Violation, Violations};
@@ -51,7 +51,7 @@ use self::wire::Wire;
 use super::seeds::Generator;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
@@ -110,7 +110,7 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
         files::configuration(&plan),
         files::hosts(&plan)
     );
-    let mut cluster = Cluster::start(sandbox, &plan)?;
+    let mut cluster = Cluster::<Planned>::start(sandbox, &plan)?;
     let mut wire = Wire::watch(&cluster.lab, &plan)?;
     let baseline = await_start(&cluster, &wire)?;
     if !plan.is_udp() {
@@ -167,7 +167,7 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
 }
 
 /// Waits until the cluster is healthy with its first holder.
-fn await_start(cluster: &Cluster, wire: &Wire) -> Result<Baseline, Box<dyn Error>> {
+fn await_start(cluster: &Cluster<Planned>, wire: &Wire) -> Result<Baseline, Box<dyn Error>> {
     await_healthy(cluster, wire)?;
     let nodes = cluster.lab.nodes();
     if cluster.plan.is_moved {
@@ -199,7 +199,7 @@ fn await_start(cluster: &Cluster, wire: &Wire) -> Result<Baseline, Box<dyn Error
 }
 
 /// Waits until `status` exits with 0 on all nodes, and all clients are served.
-fn await_healthy(cluster: &Cluster, wire: &Wire) -> Outcome {
+fn await_healthy(cluster: &Cluster<Planned>, wire: &Wire) -> Outcome {
     let run_status = |node: &Node| node.command().arg("status").succeed().map(drop);
     let mut result = Ok(());
     holds_within(RECOVERY_TIME, || {
@@ -223,7 +223,7 @@ fn await_healthy(cluster: &Cluster, wire: &Wire) -> Outcome {
 
 /// Takes an observation, and checks the properties 1 to 4, 7, 9 and 10.
 fn observe(
-    cluster: &Cluster,
+    cluster: &Cluster<Planned>,
     wire: &Wire,
     baseline: &Baseline,
 ) -> Result<(Observation, Violations), Box<dyn Error>> {

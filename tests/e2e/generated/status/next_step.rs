@@ -5,17 +5,17 @@ use std::time::Instant;
 
 use chinthe_lab::holds_within;
 
-use super::cluster::Cluster;
+use super::cluster::Planned;
 use super::files::HANG_TIMEOUT;
 use super::observation::{Observation, Status};
 use super::violation::{Violation, Violations};
 use super::wire::{CLIENT_TIMEOUT, Wire, find_holders, forget_holder, is_served};
 use crate::support::harness::Outcome;
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 /// Takes one more node away while the fault lasts. Only destinations that were served count.
 pub(super) fn check(
-    cluster: &mut Cluster,
+    cluster: &mut Cluster<Planned>,
     wire: &Wire,
     seen: &Observation,
     found: &mut Violations,
@@ -41,7 +41,7 @@ pub(super) fn check(
 /// Takes the holder away after the repair. A fault must leave nothing behind that makes a spare
 /// useless.
 pub(super) fn check_after_repair(
-    cluster: &mut Cluster,
+    cluster: &mut Cluster<Planned>,
     wire: &Wire,
     found: &mut Violations,
 ) -> Outcome {
@@ -58,7 +58,7 @@ pub(super) fn check_after_repair(
 }
 
 fn check_power_off(
-    cluster: &mut Cluster,
+    cluster: &mut Cluster<Planned>,
     wire: &Wire,
     node: &'static str,
     served: &[SocketAddr],
@@ -73,14 +73,14 @@ fn check_power_off(
 }
 
 /// Powers a node off, and waits until its votes have expired.
-fn power_off(cluster: &mut Cluster, node: &'static str) -> Outcome {
+fn power_off(cluster: &mut Cluster<Planned>, node: &'static str) -> Outcome {
     cluster.power_off(node)?;
     super::let_pass(HANG_TIMEOUT * 3 / 2);
     Ok(forget_holder(&cluster.lab)?)
 }
 
 fn check_drain(
-    cluster: &mut Cluster,
+    cluster: &mut Cluster<Planned>,
     wire: &Wire,
     node: &'static str,
     served: &[SocketAddr],

@@ -9,11 +9,12 @@ use std::time::Instant;
 use chinthe_lab::{Node, Tally};
 use serde::Deserialize;
 
-use super::cluster::Cluster;
+use super::cluster::Planned;
 use super::plan::Fault;
 use super::wire::{Results, Wire, find_holders};
 use crate::support::alerting::{Alert, lasting_alerts, scrape};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
+use crate::support::scene::Cluster;
 
 /// A problem or a note, as in `status --json`.
 #[derive(Deserialize, PartialEq, Eq)]
@@ -96,7 +97,7 @@ impl Status {
 impl Observation {
     /// Takes the reports now, and the wire from `since` on. Prints all of it.
     pub(super) fn take(
-        cluster: &Cluster,
+        cluster: &Cluster<Planned>,
         wire: &Wire,
         since: Instant,
     ) -> Result<Self, Box<dyn Error>> {
@@ -156,7 +157,7 @@ impl Observation {
 }
 
 /// Runs `doctor` on all nodes that have power.
-fn run_doctors(cluster: &Cluster) -> Result<Vec<Finding>, Box<dyn Error>> {
+fn run_doctors(cluster: &Cluster<Planned>) -> Result<Vec<Finding>, Box<dyn Error>> {
     let plan = &cluster.plan;
     if plan.has(&[Fault::DaemonHangs]) {
         return run_doctors_on(cluster, plan.nodes);
@@ -173,7 +174,7 @@ fn run_doctors(cluster: &Cluster) -> Result<Vec<Finding>, Box<dyn Error>> {
 
 /// Runs `doctor` on these nodes at the same time, because it mostly waits.
 fn run_doctors_on(
-    cluster: &Cluster,
+    cluster: &Cluster<Planned>,
     nodes: &[&'static str],
 ) -> Result<Vec<Finding>, Box<dyn Error>> {
     let mut doctors = Vec::new();

@@ -21,7 +21,7 @@ use chinthe_lab::{ConfigSource, Lab, Sandbox, holds_within};
 
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
+use crate::support::scene::{CHINTHE, Cluster, WAIT_TIMEOUT};
 use crate::support::servers::run;
 use rows::{HAPROXY, KEEPALIVED, Row};
 use script::Server;
@@ -89,15 +89,14 @@ read -r status <&3
 exit "$status"
 "#;
 
-/// A lab without daemons, and a directory with the file `tls.pem`, which has a key and its
-/// certificate.
-struct Stage {
-    lab: Lab,
+/// The parts of a cluster that compares health checks. It starts without daemons.
+struct Checks {
+    /// It has the file `tls.pem`, with a key and its certificate.
     directory: PathBuf,
 }
 
-impl Stage {
-    fn new(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
+impl Cluster<Checks> {
+    fn for_checks(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
         let empty = ConfigSource::Text("[cluster]\nname = \"checks\"\nseeds = []\n".into());
         let lab = Lab::builder(sandbox)
             .program(CHINTHE)
@@ -126,7 +125,8 @@ impl Stage {
             ])
             .succeed()?;
         write(&directory.join("tls.pem"), &pem, 0o600)?;
-        Ok(Self { lab, directory })
+        let parts = Checks { directory };
+        Ok(Self { parts, lab })
     }
 
     /// The lines of a row, with the values of its placeholders.
@@ -435,11 +435,11 @@ fn haproxy_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -> O
     if !is_installed("haproxy", "haproxy") || !is_installed("openssl", "openssl") {
         return Ok(());
     }
-    let stage = Stage::new(sandbox)?;
+    let stage = Cluster::for_checks(sandbox)?;
     // Each server is checked once, unless its row has another interval. `inter` also limits the
     // time to connect, so no row has a short one.
     let defaults = "timeout check 1m\n default-server inter 1h agent-inter 1h";
-    stage.compare(HAPROXY, Stage::verdicts_of_haproxy, |sections| {
+    stage.compare(HAPROXY, Cluster::verdicts_of_haproxy, |sections| {
         stage.start_haproxy(defaults, sections)
     })
 }
@@ -472,8 +472,8 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         );
         return Ok(());
     }
-    let stage = Stage::new(sandbox)?;
-    stage.compare(KEEPALIVED, Stage::verdicts_of_keepalived, |sections| {
+    let stage = Cluster::for_checks(sandbox)?;
+    stage.compare(KEEPALIVED, Cluster::verdicts_of_keepalived, |sections| {
         let mut file = "global_defs {\n router_id ha1\n script_user root\n}\n".to_owned();
         for (number, (text, port)) in sections.iter().enumerate() {
             // keepalived needs each brace at the end of a line.

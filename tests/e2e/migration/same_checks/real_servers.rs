@@ -9,11 +9,11 @@ use std::process::{Child, Command};
 use chinthe_lab::Sandbox;
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::Stage;
+use super::Checks;
 use super::Verdict::{self, Down, Up};
 use crate::support::harness::{Outcome, is_installed, peers_are_required};
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 /// The lines of a section as in the table, the server's port, and the verdict while the server
@@ -27,7 +27,7 @@ fn has_programs(program: &str, package: &str) -> bool {
 }
 
 /// Compares the verdicts. Then stops the server, after which all of them must be down.
-fn compare(stage: &Stage, cases: &[Case], mut server: Child) -> Outcome {
+fn compare(stage: &Cluster<Checks>, cases: &[Case], mut server: Child) -> Outcome {
     let sections: Vec<_> = cases.iter().map(|(text, port, _)| (*text, *port)).collect();
     stage.start_haproxy(
         "timeout check 2s\n default-server inter 300ms rise 1 fall 1",
@@ -37,17 +37,17 @@ fn compare(stage: &Stage, cases: &[Case], mut server: Child) -> Outcome {
         .iter()
         .map(|(text, _, verdict)| (*text, *verdict))
         .collect();
-    stage.await_agreement(&expected, Stage::verdicts_of_haproxy, |_| None);
+    stage.await_agreement(&expected, Cluster::verdicts_of_haproxy, |_| None);
     kill_process(Pid::from_child(&server), Signal::TERM)?;
     let stopped: Vec<_> = cases.iter().map(|(text, ..)| (*text, Down)).collect();
-    stage.await_agreement(&stopped, Stage::verdicts_of_haproxy, |_| None);
+    stage.await_agreement(&stopped, Cluster::verdicts_of_haproxy, |_| None);
     server.wait()?;
     Ok(())
 }
 
 /// Checks of chinthe that haproxy doesn't have. Each is the options of a `[[check]]`, with its
 /// verdict.
-fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
+fn expect_own(stage: &Cluster<Checks>, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
     let check = |(number, (options, _)): (usize, &(&str, Verdict))| {
         let options = options.replace(", ", "\n");
         format!(
@@ -56,7 +56,7 @@ fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
     };
     let tables: String = checks.iter().enumerate().map(check).collect();
     stage.start_chinthe(&format!("[cluster]\nname = 'checks'\nseeds = []\n{tables}"))?;
-    stage.await_agreement(checks, Stage::verdicts_of_chinthe, |_| None);
+    stage.await_agreement(checks, Cluster::verdicts_of_chinthe, |_| None);
     let node = stage.lab.node("ha1")?;
     node.terminate()?;
     node.wait_exit(WAIT_TIMEOUT)?;
@@ -64,7 +64,7 @@ fn expect_own(stage: &Stage, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
 }
 
 /// Runs a client until the server accepts it.
-fn await_success(stage: &Stage, client: &mut Command) -> Outcome {
+fn await_success(stage: &Cluster<Checks>, client: &mut Command) -> Outcome {
     Ok(stage
         .lab
         .wait_for("the server to start", WAIT_TIMEOUT, || {
@@ -95,7 +95,7 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("nginx", "nginx") {
         return Ok(());
     }
-    let stage = Stage::new(sandbox)?;
+    let stage = Cluster::for_checks(sandbox)?;
     let directory = &stage.directory;
     let log = stage.directory.join("nginx.log");
     fs::write(directory.join("nginx.conf"), NGINX)?;
@@ -157,7 +157,7 @@ pub(super) fn redis_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("redis-server", "redis-server") {
         return Ok(());
     }
-    let stage = Stage::new(sandbox)?;
+    let stage = Cluster::for_checks(sandbox)?;
     let start = |options: &str| -> Result<Child, Box<dyn Error>> {
         let mut server = stage.lab.machine("web1")?.command("env");
         server.arg("-C").arg(&stage.directory).arg("redis-server");
@@ -211,7 +211,7 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let Some(programs) = postgres_programs().filter(|_| is_possible) else {
         return Ok(());
     };
-    let stage = Stage::new(sandbox)?;
+    let stage = Cluster::for_checks(sandbox)?;
     let web1 = stage.lab.machine("web1")?;
     let directory = stage.directory.join("postgres");
     fs::create_dir(&directory)?;
@@ -281,7 +281,7 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("mariadbd", "mariadb-server") {
         return Ok(());
     }
-    let stage = Stage::new(sandbox)?;
+    let stage = Cluster::for_checks(sandbox)?;
     let web1 = stage.lab.machine("web1")?;
     let directory = stage.directory.display();
     let common = format!(
@@ -371,7 +371,7 @@ pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("haproxy", "haproxy") || !has_users(&sandbox) {
         return Ok(());
     }
-    let stage = Stage::new(sandbox)?;
+    let stage = Cluster::for_checks(sandbox)?;
     let directory = stage.directory.join("postfix");
     for name in ["data", "queue/pid", "queue/private", "queue/public"] {
         fs::create_dir_all(directory.join(name))?;

@@ -20,8 +20,8 @@ use crate::support::host;
 use crate::support::problems::{await_listed, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::change;
-use crate::support::scene::{VIP, WAIT_TIMEOUT};
-use crate::support::stage::{Behaviour, CONFIG, Stage};
+use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
+use crate::support::shop::{Behaviour, CONFIG, Shop};
 
 const ALL: &[&str] = &["ha1", "ha2", "ha3"];
 
@@ -390,7 +390,7 @@ pub(super) fn close_port(it: &mut Recording<'_>) -> Outcome {
 }
 
 /// Starts ha3 again, with variables in its environment.
-fn restart_ha3(stage: &Stage, variables: &[(&str, &str)]) -> Outcome {
+fn restart_ha3(stage: &Cluster<Shop>, variables: &[(&str, &str)]) -> Outcome {
     let ha3 = stage.lab.node("ha3")?;
     ha3.terminate()?;
     ha3.wait_exit(WAIT_TIMEOUT)?;

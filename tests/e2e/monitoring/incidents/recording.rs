@@ -10,8 +10,8 @@ use chinthe_lab::Node;
 use crate::support::alerting::{Scrape, scrape};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{VIP, WAIT_TIMEOUT};
-use crate::support::stage::{Behaviour, Stage};
+use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
+use crate::support::shop::{Behaviour, Shop};
 
 /// The series that show the state of the cluster, as opposed to its traffic.
 const STATE: [&str; 7] = [
@@ -25,7 +25,7 @@ const STATE: [&str; 7] = [
 ];
 
 pub(super) struct Recording<'a> {
-    pub(super) stage: &'a Stage,
+    pub(super) stage: &'a Cluster<Shop>,
     /// One for each minute, with all nodes.
     pub(super) scrapes: Vec<Scrape>,
     /// The minute in which Prometheus restarts.
@@ -40,7 +40,7 @@ impl<'a> Recording<'a> {
     /// Repairs the backends, and reboots all nodes at once with this configuration, so that they
     /// forget the previous incident.
     pub(super) fn begin(
-        stage: &'a Stage,
+        stage: &'a Cluster<Shop>,
         config: &str,
     ) -> Result<Self, Box<dyn std::error::Error>> {
         let lab = &stage.lab;

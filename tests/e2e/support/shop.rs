@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use chinthe_lab::{Client, ClientPlan, ConfigSource, Lab, LabError, Node, Sandbox};
+use chinthe_lab::{Client, ClientPlan, LabError, Node, Sandbox};
 use socket2::SockRef;
 
 use crate::support::echo::listen_on;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, VIP, WAIT_TIMEOUT, holder};
+use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT, holder};
 
 /// `web` has the lab's web servers. `app` has those of this file, and `db` takes one of them for a
 /// replica.
@@ -83,22 +83,18 @@ pub(crate) enum Behaviour {
     HangsAfterGreeting,
 }
 
-pub(crate) struct Stage {
-    // Dropped before the lab, because they run on its machines.
+/// The clients and servers of [`CONFIG`].
+pub(crate) struct Shop {
     _clients: [Client; 2],
     app2: Arc<Mutex<Behaviour>>,
     /// The server at 192.168.56.11:83, which no service of [`CONFIG`] has.
     spare: Arc<Mutex<Behaviour>>,
-    pub(crate) lab: Lab,
 }
 
-impl Stage {
+impl Cluster<Shop> {
     /// Returns when ha1 holds both VIPs and no node has a problem.
-    pub(crate) fn start(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
-        let lab = Lab::builder(sandbox)
-            .program(CHINTHE)
-            .nodes(3)
-            .config(ConfigSource::Text(CONFIG.into()));
+    pub(crate) fn start_shop(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
+        let lab = scene::with_file(sandbox, CONFIG).nodes(3);
         let lab = lab.start()?;
         let listen = |machine: &str, port: u16, behaviour| -> Result<_, Box<dyn Error>> {
             let listener = listen_on(lab.machine(machine)?, ("0.0.0.0", port))?;
@@ -125,12 +121,12 @@ impl Stage {
                 timeout,
             })
         };
-        let stage = Self {
+        let parts = Shop {
             _clients: [client(80)?, client(81)?],
             app2,
             spare,
-            lab,
         };
+        let stage = Self { parts, lab };
         stage.await_healthy()?;
         Ok(stage)
     }
