@@ -13,6 +13,7 @@ use chinthe_wire::vrrp::{Advertisement, PROTOCOL};
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_address, is_ready};
@@ -119,7 +120,7 @@ fn with_old_pair(
         "",
         &import(&keepalived, &haproxy, "ha1")?
             .toml
-            .replace("# vrrp", "vrrp"),
+            .with_text("# vrrp", "vrrp"),
     ));
     let lab = scene::with_file(sandbox, text)
         .nodes(3)

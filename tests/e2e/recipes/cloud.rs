@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::client::{Client, work_through};
 use super::{await_well, install, machines, read};
 use crate::support::echo::listen_on;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
@@ -41,11 +42,11 @@ pub(super) fn routes_the_floating_address_to_each_new_holder(sandbox: Sandbox) -
     for (number, node) in (1..).zip(lab.nodes()) {
         install(node.machine(), "cloud/assign-address")?;
         let settings = read("cloud/provider")?
-            .replace(
+            .with_text(
                 "https://api.provider.example",
                 &format!("http://{}:8080", provider.address()),
             )
-            .replace("SERVER_ID=1", &format!("SERVER_ID={number}"));
+            .with_text("SERVER_ID=1", &format!("SERVER_ID={number}"));
         fs::write(node.machine().run_directory().join("provider"), settings)?;
         node.start()?;
     }

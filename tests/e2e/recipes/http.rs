@@ -15,6 +15,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::client::{Client, work_through};
 use super::{await_well, machines, read, serve, start_keepalived, stop_keepalived, wait_for};
+use crate::support::edit::Edit;
 use crate::support::firewall::{accept_packets, nft};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
@@ -344,7 +345,7 @@ fn test(sandbox: Sandbox, program: &str, options: &str) -> Outcome {
         read("http/haproxy.cfg")?
     );
     let nginx =
-        read("http/nginx.conf")?.replace("upstream web {", "upstream web { hash $remote_addr;");
+        read("http/nginx.conf")?.with_text("upstream web {", "upstream web { hash $remote_addr;");
     for node in lab.nodes() {
         let directory = node.machine().run_directory();
         for (name, text) in [

@@ -14,6 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::beside_haproxy::Database;
 use super::client::{Client, work_through};
 use super::{await_well, is_root, machines, move_vip, read_for, serve, start_etcd, wait_for};
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
@@ -222,7 +223,7 @@ fn start_patroni(lab: &Lab, node: &Node, programs: &Path) -> Outcome {
     let settings = read_for(node.machine(), "patroni/patroni.yml")?;
     fs::write(
         directory.join("patroni.yml"),
-        settings.replace("/usr/lib/postgresql/15/bin", &programs.to_string_lossy()),
+        settings.with_text("/usr/lib/postgresql/15/bin", &programs.to_string_lossy()),
     )?;
     Command::new("chmod").arg("1777").arg(directory).succeed()?;
     let mut patroni = as_postgres(node.machine(), Path::new("patroni"));

@@ -9,6 +9,7 @@ use std::process::Command;
 use chinthe_lab::{Node, Sandbox};
 
 use crate::support::echo::listen_on;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -182,7 +183,7 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         .succeed()?;
     let _prometheus = Prometheus::start(
         &directory.join("prometheus"),
-        &format!("{QUICK}{}", job.replace("chinthe-ca.pem", "../first")),
+        &format!("{QUICK}{}", job.with_text("chinthe-ca.pem", "../first")),
     )?;
     scene
         .lab
