@@ -13,4 +13,5 @@ mod source_limits;
 mod sticky;
 mod stress;
 mod transfers;
+mod udp;
 mod waiting;

@@ -2,26 +2,22 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, Service, Setup, exchange_byte, read_to_end, refusing, reset,
-    targets,
+    Backend, LONG, LONG_TIMEOUTS, Service, Setup, exchange_byte, logged_service, read_to_end,
+    refusing, reset, targets,
 };
 use crate::{CloseReason, ConnectionRecord, Pool, Rejection};
-use chinthe_config::{self as config, Timeouts};
+use chinthe_config::Timeouts;
 use chinthe_core::BackendId;
 
 const SHORT: Duration = Duration::from_millis(150);
 
 fn start(backend: SocketAddr, timeouts: Timeouts) -> Service {
-    let text = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\nlog = 'connections'";
-    let (config, _) = config::parse(text, "test").expect("it is valid");
-    let logged = Some(Arc::new(config.services[0].clone()));
     Setup {
         timeouts,
-        logged,
+        logged: Some(logged_service()),
         ..Setup::default()
     }
     .start(&[(backend, 1)])

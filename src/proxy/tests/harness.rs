@@ -14,7 +14,7 @@ use socket2::SockRef;
 
 use crate::{
     BackendCounters, ConnectionRecord, Counters, Plan, Pool, PoolTarget, Pools, Proxy, ProxyReport,
-    ServiceCounters, ServicePlan, SourceLimits, listen,
+    ServiceCounters, ServicePlan, SourceLimits, listen, listen_udp,
 };
 use chinthe_config::{self as config, IpNet, Timeouts};
 use chinthe_core::{BackendId, ServiceId};
@@ -43,6 +43,7 @@ pub(super) struct Service {
 
 pub(super) struct Setup {
     pub(super) workers: usize,
+    pub(super) is_udp: bool,
     pub(super) timeouts: Timeouts,
     pub(super) settings: config::Proxy,
     pub(super) service_max_connections: Option<usize>,
@@ -57,6 +58,7 @@ impl Default for Setup {
     fn default() -> Self {
         Self {
             workers: 1,
+            is_udp: false,
             timeouts: LONG_TIMEOUTS,
             settings: settings(),
             service_max_connections: None,
@@ -78,16 +80,25 @@ pub(super) fn settings() -> config::Proxy {
     }
 }
 
+/// A service with a log of its connections.
+pub(super) fn logged_service() -> Arc<config::Service> {
+    let text = "[cluster]\nname = 'a'\nseeds = []\n[[service]]\nname = 'web'\nlisten = ['127.0.0.1:80']\nlog = 'connections'";
+    let (config, _) = config::parse(text, "test").expect("it is valid");
+    Arc::new(config.services[0].clone())
+}
+
 impl Setup {
     /// Starts the proxy with these addresses and weights of backends.
     pub(super) fn start(self, backends: &[(SocketAddr, u16)]) -> Service {
         let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let mut listeners = Vec::new();
         for _ in 0..self.workers {
-            let listener = listen(address, 4096, None, |socket, address| {
-                socket.bind(&address.into())
-            })
-            .unwrap();
+            let bind = |socket: &socket2::Socket, address: SocketAddr| socket.bind(&address.into());
+            let listener = if self.is_udp {
+                listen_udp(address, bind).unwrap()
+            } else {
+                listen(address, 4096, None, bind).unwrap()
+            };
             address = listener.local_addr().unwrap().as_socket().unwrap();
             listeners.push(vec![(SERVICE, listener)]);
         }
@@ -200,14 +211,14 @@ impl Service {
         self.reports.recv_timeout(LONG).unwrap()
     }
 
-    /// Waits until the proxy has closed all connections.
+    /// Waits until the proxy has closed all connections, and counts no client as waiting.
     pub(super) fn wait_until_idle(&self) {
         wait_until(|| {
             let counters = self.counters();
             counters
                 .services
                 .values()
-                .all(|service| service.active == 0)
+                .all(|service| service.active == 0 && service.waiting == 0)
                 && counters
                     .backends
                     .values()

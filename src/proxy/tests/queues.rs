@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, Service, Setup, connect, exchange_byte, read_to_end, refusing,
-    reset, settings, targets, wait_until,
+    Backend, LONG, LONG_TIMEOUTS, Service, Setup, connect, exchange_byte, logged_service,
+    read_to_end, refusing, reset, settings, targets, wait_until,
 };
 use crate::{Pool, PoolTarget};
 use chinthe_config::{self as config, Timeouts};
@@ -139,4 +139,45 @@ fn a_limit_that_is_not_reached_does_not_shorten_the_wait_for_a_verdict() {
         clients.map(|mut client| read_to_end(&mut client)),
         ["backup"; 3]
     );
+}
+
+#[test]
+fn a_wait_at_one_limit_takes_no_place_of_the_other_limits() {
+    for lowest in LIMITS {
+        let places = |limit| if limit == lowest { 2 } else { 3 };
+        let echo = Backend::echo();
+        let setup = Setup {
+            timeouts: Timeouts {
+                queue: LONG,
+                ..LONG_TIMEOUTS
+            },
+            settings: config::Proxy {
+                max_connections: Some(places(Limit::Node)),
+                ..settings()
+            },
+            service_max_connections: Some(places(Limit::Service)),
+            logged: Some(logged_service()),
+            ..Setup::default()
+        };
+        let service = setup.start(&[(echo.address, 1)]);
+        let pool = pool(&echo, Some(places(Limit::Backend)));
+        service.set_pool(&pool);
+        for _ in 0..4 {
+            let mut served = [(); 2].map(|()| service.connect());
+            served.iter_mut().for_each(exchange_byte);
+            let mut waiting = service.connect();
+            // The worker has noticed the client afterwards.
+            service.set_pool(&pool);
+            drop(served);
+            exchange_byte(&mut waiting);
+        }
+        service.wait_until_idle();
+        for _ in 0..4 * 3 {
+            let record = service.log.recv_timeout(LONG).unwrap();
+            assert_eq!(
+                record.service_connections, record.node_connections,
+                "{lowest:?}"
+            );
+        }
+    }
 }

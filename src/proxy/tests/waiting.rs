@@ -243,3 +243,41 @@ fn a_service_whose_backends_are_all_down_closes_new_clients_without_a_wait() {
     });
     assert_eq!(service.greeting(), "");
 }
+
+#[test]
+fn the_time_in_the_queue_does_not_shorten_the_time_for_retries() {
+    let connect = Duration::from_millis(200);
+    let (address, _socket) = refusing();
+    let mut setup = with_queue_timeout(LONG);
+    setup.timeouts.connect = connect;
+    let service = unchecked(setup);
+    let mut client = service.connect();
+    wait_for_waiting(&service, 1);
+    let queued_at = Instant::now();
+    wait_until(|| queued_at.elapsed() > connect);
+    let still_queued_at = Instant::now();
+    // The worker has read its clock again when this returns.
+    service.set_pool(&Pool {
+        has_unchecked: true,
+        ..Pool::default()
+    });
+    service.set_pool(&Pool {
+        targets: targets(&[(address, 1)]),
+        ..Pool::default()
+    });
+    assert_eq!(read_to_end(&mut client), "");
+    assert!(still_queued_at.elapsed() >= connect);
+    service.wait_until_idle();
+}
+
+#[test]
+fn a_client_that_leaves_between_two_retries_does_not_wait_any_more() {
+    let (address, _socket) = refusing();
+    let service = Service::start(&[(address, 1)]);
+    for leave in [drop, reset] {
+        let client = service.connect();
+        wait_for_waiting(&service, 1);
+        leave(client);
+        service.wait_until_idle();
+    }
+}
