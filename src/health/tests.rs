@@ -364,3 +364,18 @@ async fn a_backend_that_is_coming_up_is_checked_after_the_fast_interval() {
     while next(&mut reports).await.outcome.is_err() {}
     assert!(next(&mut reports).await.outcome.is_ok());
 }
+
+#[tokio::test]
+async fn a_command_gets_each_documented_variable() {
+    let address = SocketAddr::from(([192, 0, 2, 7], 81));
+    let mut target = target(TWO, &Endpoint::Address(address), HOUR);
+    for variables in [
+        "$CHINTHE_SERVICE $CHINTHE_BACKEND $CHINTHE_ADDRESS $CHINTHE_PORT",
+        "$HAPROXY_PROXY_NAME $HAPROXY_SERVER_NAME $HAPROXY_SERVER_ADDR $HAPROXY_SERVER_PORT",
+    ] {
+        let script = format!("test \"{variables}\" = 'web 2 192.0.2.7 81'");
+        target.check.kind = HealthCheckKind::Exec(vec!["/bin/sh".into(), "-c".into(), script]);
+        let outcome = target.run_check(address, None).await;
+        assert_eq!(outcome.err(), None, "{variables}");
+    }
+}
