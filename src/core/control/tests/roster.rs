@@ -283,3 +283,41 @@ fn the_drain_of_a_node_outlasts_its_reboot_and_ends_when_it_is_forgotten() {
     node.skip(MINUTE);
     assert!(!node.has_drain());
 }
+
+#[test]
+fn an_entry_of_the_file_names_the_node_with_its_name_its_short_name_or_its_address() {
+    let seed = |host: &str| NamedNode::SeedName(host.into());
+    let listed = |name: &str, host| NamedNode::Listed {
+        name: name.into(),
+        address: address(host).ip(),
+    };
+    for (entry, name, is_named) in [
+        (seed("ha2"), "ha2", true),
+        (seed("ha2.lb.example"), "ha2", true),
+        (seed("ha2.lb.example"), "ha2.lb.example", true),
+        (seed("ha22.example"), "ha2", false),
+        (seed("lb.ha2"), "ha2", false),
+        (NamedNode::SeedAddress(address(2).ip()), "ha2", true),
+        (NamedNode::SeedAddress(address(9).ip()), "ha2", false),
+        (listed("ha2", 9), "ha2", true),
+        (listed("ha9", 2), "ha2", true),
+        (listed("ha9", 9), "ha2", false),
+    ] {
+        let mut node = TestNode::holding(Settings {
+            named_nodes: vec![entry.clone()],
+            ..file(&[], &["a"])
+        });
+        node.receive_from(2, 2, |last| last.name = name.into());
+        let roster = node.core.roster();
+        assert_eq!(
+            roster.get(MemberId(2)).unwrap().is_named,
+            is_named,
+            "{entry:?}"
+        );
+        assert_eq!(
+            roster.missing().count(),
+            usize::from(!is_named),
+            "{entry:?}"
+        );
+    }
+}
