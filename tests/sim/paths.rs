@@ -527,3 +527,54 @@ fn backends_that_restart_one_after_the_other_move_no_vip() {
         });
     }
 }
+
+/// Two nodes with `active = "all"` that check their ports and their gateways.
+fn active_pair() -> World {
+    let common = Common {
+        is_all_active: true,
+        watches_neighbours: true,
+        ..checked(false)
+    };
+    cluster_with(2, 1, &common)
+}
+
+fn count_shares(world: &mut World) -> usize {
+    world.daemon_mut(0).core.vips()[0].serving_nodes().len()
+}
+
+#[test]
+fn a_fault_costs_no_share_if_the_other_node_has_a_different_one() {
+    for (closed, shares) in [(&[][..], 1), (&[0], 2), (&[1], 1)] {
+        let mut world = active_pair();
+        world.machines[0].reaches_gateway = Some(true);
+        world.machines[1].reaches_gateway = Some(false);
+        run(
+            &mut world,
+            Faults {
+                ports: closed,
+                ..Faults::default()
+            },
+            15,
+        );
+        assert_eq!(count_shares(&mut world), shares, "closed on {closed:?}");
+    }
+}
+
+#[test]
+fn an_unproven_fault_keeps_a_new_node_from_a_share_only_if_the_files_are_equal() {
+    for (config, shares) in [(0, 1), (1, 2)] {
+        let mut world = active_pair();
+        world.inject_for(&Fault::PowerOff(1), Duration::from_secs(2));
+        world.machines[0].reaches_gateway = None;
+        world.machines[1].reaches_gateway = Some(false);
+        let node = world.machines[1].node.clone();
+        world.inject(&Fault::Configure {
+            machine: 1,
+            node,
+            config,
+        });
+        world.inject(&Fault::Start(1));
+        run(&mut world, Faults::default(), 15);
+        assert_eq!(count_shares(&mut world), shares, "file {config}");
+    }
+}

@@ -287,3 +287,83 @@ pub(crate) fn reason_of(
     };
     (reason, 0)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::model::LastSeen;
+
+    const VIP: VipId = VipId(1);
+    const HOLDER: usize = 0;
+    const NEXT: usize = 1;
+    const LAST: usize = 2;
+
+    /// Whether three voters would serve the VIP without its holder, after a change of their
+    /// advertisements.
+    fn without_holder(change: impl FnOnce(&mut [Advertisement; 3])) -> Result<(), Shortage> {
+        let ids = [1, 2, 3].map(MemberId);
+        let addresses = ids.map(|id| (id, IpAddr::from([192, 0, 2, id.0 as u8])));
+        let last_seen = addresses.map(|(member, address)| LastSeen {
+            member,
+            address,
+            age: Duration::ZERO,
+        });
+        let mut nodes = [103, 102, 101].map(|effective_priority| Advertisement {
+            interval: Duration::from_millis(100),
+            voters: ids.into_iter().collect(),
+            can_vote: true,
+            last_seen: last_seen.to_vec(),
+            vips: vec![VipAdvertisement {
+                vip: VIP,
+                state: VipState::Backup,
+                effective_priority,
+                ..VipAdvertisement::default()
+            }],
+            ..Advertisement::default()
+        });
+        nodes[HOLDER].vips[0].state = VipState::Active;
+        change(&mut nodes);
+        let nodes = ids.into_iter().zip(nodes).collect();
+        let order = NodeOrder::new(nodes, addresses.into(), std::iter::empty());
+        order.would_serve(VIP, &[ids[HOLDER]])
+    }
+
+    #[test]
+    fn a_spare_needs_voters_that_can_vote_and_exchange_messages_with_it() {
+        assert_eq!(without_holder(|_| ()), Ok(()));
+        let results = [
+            without_holder(|nodes| nodes[NEXT].can_vote = false),
+            without_holder(|nodes| nodes[LAST].can_vote = false),
+            without_holder(|nodes| nodes[NEXT].last_seen.clear()),
+            without_holder(|nodes| nodes[LAST].last_seen[NEXT].age = Duration::from_secs(60)),
+        ];
+        assert_eq!(results, [Err(Shortage::NoMajority); 4]);
+    }
+
+    #[test]
+    fn the_next_node_is_no_spare_with_a_fault_a_failed_check_or_another_file() {
+        let results = |node: usize| {
+            [
+                without_holder(|nodes| nodes[node].vips[0].fitness.has_extra_fault = true),
+                without_holder(|nodes| nodes[node].vips[0].fitness.has_extra_failed_check = true),
+                without_holder(|nodes| {
+                    nodes[node].vips[0].fitness.hidden_faults = 1;
+                    nodes[LAST].vips[0].fitness.hidden_faults = 2;
+                }),
+                without_holder(|nodes| {
+                    nodes[HOLDER].vips[0].serves = true;
+                    nodes[node].vips[0].failed_checks = 1;
+                }),
+                without_holder(|nodes| nodes[node].config = [1; 8]),
+            ]
+        };
+        let worse = Err(Shortage::OnlyWorseNodes);
+        assert_eq!(
+            results(NEXT),
+            [worse, worse, worse, worse, Err(Shortage::OtherFile)]
+        );
+        assert_eq!(results(LAST), [Ok(()); 5]);
+    }
+}
