@@ -10,8 +10,8 @@ use chinthe_core::{
     LinkState, Mac, Message, Override, OverrideTarget, OverrideValue, ResolvedAddress, Stamp, Time,
     VipAdvertisement, ideal_answer,
 };
-use chinthe_report::status::{ProblemText, Status};
-use chinthe_report::telemetry::Metrics;
+use chinthe_report::status::{self, Outage, ProblemText, Status};
+use chinthe_report::telemetry::{Metrics, VERSION};
 use chinthe_wire::seal::Reject;
 use chinthe_wire::{backend_id, check_id, service_id, vip_id};
 
@@ -224,6 +224,16 @@ impl Pair {
     }
 
     fn set(&mut self, backend: &str, value: OverrideValue) {
+        let backend = backend.into();
+        self.set_override(OverrideTarget::Everywhere { backend }, value);
+    }
+
+    fn set_node(&mut self, node: &str, admin: AdminState) {
+        let target = OverrideTarget::Node { node: node.into() };
+        self.set_override(target, OverrideValue::State(admin));
+    }
+
+    fn set_override(&mut self, target: OverrideTarget, value: OverrideValue) {
         let stamp: Stamp = self.own.core.overrides().stamp(0, member_id("ha1"));
         let entry = Override {
             value,
@@ -231,12 +241,7 @@ impl Pair {
             expires_unix_ms: None,
             expires_at: None,
         };
-        self.handle(Input::Override {
-            target: OverrideTarget::Everywhere {
-                backend: backend.into(),
-            },
-            entry,
-        });
+        self.handle(Input::Override { target, entry });
     }
 
     fn found(&self) -> Vec<Problem> {
@@ -755,7 +760,7 @@ fn a_backend_that_got_no_client_is_not_blamed() {
 
 #[test]
 fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
-    use chinthe_report::status::{CheckedPath, Outage, PathError, PathFault};
+    use chinthe_report::status::{CheckedPath, PathError, PathFault};
     let pair = Pair::new();
     let mut vips = pair.own.status(&pair.counters, &[], pair.own.now).vips;
     vips[0].path_checks = [("ha2".into(), Verdict::Down), ("ha3".into(), Verdict::Down)].into();
@@ -778,4 +783,127 @@ fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
     let by_both = [("ha2", &own), ("ha3", &own)];
     assert_eq!(outage(&by_one), None);
     assert_eq!(outage(&by_both), Some(Outage::PortClosed));
+}
+
+#[test]
+fn each_member_is_shown_with_its_own_facts() {
+    let mut pair = Pair::with(&[
+        THIRD_NODE,
+        (
+            "[cluster.nodes]",
+            "quorum = 'majority'\nwitness = ['ha2']\n[cluster.nodes]",
+        ),
+        ("ha2 = 100", "ha3 = 100"),
+    ]);
+    pair.other().version = "9.9.9".into();
+    pair.other().config = [0x11; 8];
+    pair.own.secret_ids = vec![1];
+    pair.own
+        .cluster
+        .others
+        .secret_ids
+        .insert("ha2".into(), vec![2]);
+    pair.set_node("ha1", AdminState::Drain);
+    pair.run_for(1);
+    let status = pair.own.status(&pair.counters, &[], pair.own.now);
+    let own = status::Member {
+        name: "ha1".into(),
+        address: "192.168.56.21".into(),
+        state: MemberState::Alive,
+        version: VERSION.into(),
+        config: "00".repeat(8),
+        own: true,
+        witness: false,
+        admin: Some(AdminState::Drain),
+        secret_ids: vec![1],
+        last_seen: None,
+    };
+    let other = status::Member {
+        name: "ha2".into(),
+        address: "192.168.56.22".into(),
+        state: MemberState::Alive,
+        version: "9.9.9".into(),
+        config: "11".repeat(8),
+        own: false,
+        witness: true,
+        admin: Some(AdminState::Ready),
+        secret_ids: vec![2],
+        last_seen: Some(status.members[1].last_seen.expect("it runs")),
+    };
+    assert_eq!(status.members, [own, other]);
+}
+
+#[test]
+fn a_failed_check_is_no_problem_while_its_own_node_is_in_drain_or_maint() {
+    let check = "[[check]]\nname = 'disk'\ncommand = ['/bin/false']\n[[service]]";
+    let mut pair = Pair::with(&[("[[service]]", check)]);
+    pair.handle(Input::CommandChecked {
+        age: Duration::ZERO,
+        is_extra: false,
+        check: check_id("disk"),
+        failure: Some(CommandFailure::Status(1, LastLines::default())),
+    });
+    for (node, admin, is_problem) in [
+        ("ha1", AdminState::Drain, false),
+        ("ha1", AdminState::Maint, false),
+        ("ha1", AdminState::Ready, true),
+        ("ha2", AdminState::Drain, true),
+    ] {
+        pair.set_node(node, admin);
+        assert_eq!(
+            pair.kinds().contains(&"check_fails"),
+            is_problem,
+            "{node} {admin:?}"
+        );
+    }
+}
+
+#[test]
+fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
+    let vip = |number| {
+        format!(
+            "[[vip]]\nname = 'vi_{number}'\naddress = '192.168.56.{number}'\ninterface = 'eth1'\n"
+        )
+    };
+    let file = FILE.replace("'0.0.0.0:80'", "'192.168.56.69:80', '192.168.56.2:80'");
+    let (config, ..) = example::started(&[file, vip(2), vip(3)].concat());
+    // `haN` holds `vi_N`.
+    let outage = |vacant: &[u8], problems: &[(&str, &Problem)]| {
+        let vips = [1, 2, 3].map(|number| status::Vip {
+            name: format!("vi_{number}"),
+            holder: (!vacant.contains(&number)).then(|| format!("ha{number}")),
+            ..status::Vip::default()
+        });
+        crate::report::outages::of_service(&config.services[0], &config, &vips, problems)
+    };
+    let problems = |service: &str| {
+        [
+            Problem::ServiceWithoutBackend {
+                service: service.into(),
+                backends: status::Excerpt::default(),
+            },
+            Problem::ServiceSilent {
+                service: service.into(),
+            },
+            Problem::PortFull {
+                service: service.into(),
+            },
+        ]
+    };
+    let causes = [Outage::NoBackend, Outage::SilentBackends, Outage::Full];
+    for (number, is_used) in [(1, true), (2, true), (3, false)] {
+        let node = format!("ha{number}");
+        let outages = |service| problems(service).map(|problem| outage(&[], &[(&node, &problem)]));
+        assert_eq!(
+            outage(&[number], &[]),
+            is_used.then_some(Outage::NoHolder),
+            "{node}"
+        );
+        assert_eq!(
+            outages("myweb"),
+            causes.map(|cause| is_used.then_some(cause)),
+            "{node}"
+        );
+        assert_eq!(outages("db"), [None; 3], "{node}");
+    }
 }
