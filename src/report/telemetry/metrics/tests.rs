@@ -1,5 +1,7 @@
 //! What `/metrics` shows, read by a small parser of the text format.
 
+mod values;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
