@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use chinthe_lab::{ClientPlan, Node, SESSIONS_PORT, Sandbox, Sessions, TARGET_IPV
 use socket2::{Domain, Socket, Type};
 
 use crate::support::active_cluster::{ECHO_PORT, config, echo};
+use crate::support::cluster::{self, Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::edit::{Edit, toml};
 use crate::support::firewall::save_rules;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -17,7 +18,6 @@ use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker, on_hub};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_power_off_ends_connections_on_a_segment_with_mtu_1300)
@@ -189,7 +189,7 @@ fn by_source_each_client_has_one_node_and_the_change_ends_no_connection(
     cluster.await_well()?;
     // A path check is a connection, too, so count the bytes.
     let received = || {
-        let of_node = |node| scene::sum(node, "chinthe_service_bytes_total", &[]);
+        let of_node = |node| cluster::sum(node, "chinthe_service_bytes_total", &[]);
         cluster
             .lab
             .nodes()
@@ -335,9 +335,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
     // The node hears of its failed checks after the holder may have.
     let is_named =
         || doctor(1).is_ok_and(|findings| findings.contains("`ha3` gets no share of `vi_1`"));
-    cluster
-        .lab
-        .wait_for("the node's doctor to report it", WAIT_TIMEOUT, is_named)?;
+    cluster.wait_for("the node's doctor to report it", is_named)?;
     let is_degraded = || {
         cluster
             .ha(1)
@@ -346,9 +344,7 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
             .exit_with(&[3])
             .is_ok()
     };
-    cluster
-        .lab
-        .wait_for("the holder to report it", WAIT_TIMEOUT, is_degraded)?;
+    cluster.wait_for("the holder to report it", is_degraded)?;
     on_hub("nft delete table netdev switch")?;
     cluster.await_shares(&[1, 2, 3])?;
 
@@ -606,7 +602,7 @@ fn the_route_of_a_hung_or_dead_node_ends_and_the_tunnel_admits_no_stranger(
     ha1.wait_exit(WAIT_TIMEOUT)?;
     for node in [ha1, ha2] {
         lab.wait_for("the VIP to be gone", WAIT_TIMEOUT, || {
-            !scene::has_address(node.machine(), cluster.vip[0])
+            !cluster::has_address(node.machine(), cluster.vip[0])
         })?;
     }
     assert!(
@@ -699,9 +695,7 @@ fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> 
                 .matches("rack")
                 .count()
         };
-        cluster
-            .lab
-            .wait_for("the routes", WAIT_TIMEOUT, || count_routes() == 3)?;
+        cluster.wait_for("the routes", || count_routes() == 3)?;
         let target = SocketAddr::new(address.parse()?, ECHO_PORT);
         let connect = |_| TcpStream::connect_timeout(&target, WAIT_TIMEOUT);
         echo(&cluster.on_client(|| (0..30).map(connect).collect::<io::Result<Vec<_>>>())?)?;
@@ -714,7 +708,7 @@ fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> 
 }
 
 fn in_the_lab_a_node_joins_and_leaves_under_open_connections() -> Outcome {
-    let printed = std::process::Command::new(scene::CHINTHE)
+    let printed = std::process::Command::new(cluster::CHINTHE)
         .args(["lab", "--script", "scale"])
         .succeed()?;
     assert!(

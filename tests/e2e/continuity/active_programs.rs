@@ -14,12 +14,12 @@ use chinthe_lab::{Node, Sandbox, holds_within};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::active_cluster::{BehindRouter, config};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::echo::{listen_on, serve_each};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{self, Speaker};
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 use crate::support::servers::run;
 use crate::support::tls::{Connector, Stream};
 
@@ -232,7 +232,7 @@ fn await_counts(cluster: &Cluster<BehindRouter>, counts: &BTreeMap<String, usize
     let ha2 = cluster.ha(2);
     let texts = counts.iter().map(|(node, open)| format!("{node} {open}"));
     let text = texts.collect::<Vec<_>>().join(", ");
-    cluster.lab.wait_for(&text, WAIT_TIMEOUT, || {
+    cluster.wait_for(&text, || {
         cluster
             .tell(2, "status")
             .is_ok_and(|status| status.contains(&text))

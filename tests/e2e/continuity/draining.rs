@@ -10,13 +10,13 @@ use chinthe_lab::{
 };
 
 use crate::election::client_network;
+use crate::support::cluster::{self, Cluster, FAILOVER, VIP, WAIT_TIMEOUT};
 use crate::support::echo::assert_all_survive;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, Cluster, FAILOVER, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait)
@@ -54,7 +54,7 @@ const CONNECTIONS: usize = 20;
 
 fn start(sandbox: Sandbox) -> Result<Cluster, Box<dyn std::error::Error>> {
     Ok(Cluster::of(
-        scene::default_cluster(sandbox).config(ConfigSource::Proxied),
+        cluster::default_cluster(sandbox).config(ConfigSource::Proxied),
     )?)
 }
 
@@ -95,14 +95,12 @@ fn leftovers(machine: &Machine) -> String {
 }
 
 fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
-    let first = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
-    scene.lab.wait_for("ha1 to count them", WAIT_TIMEOUT, || {
-        kept(ha1) >= CONNECTIONS as f64
-    })?;
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let first = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
+    cluster.wait_for("ha1 to count them", || kept(ha1) >= CONNECTIONS as f64)?;
     let status = ha1.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize");
     assert_eq!(ha1.metric("chinthe_vip_draining{vip=\"vi_1\"}")?, Some(1.0));
@@ -111,31 +109,23 @@ fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox
         ha1.metric("chinthe_vip_address_present{vip=\"vi_1\"}")?,
         Some(0.0)
     );
-    tell(&scene.lab, &["status"])?;
-    let second = scene.lab.sessions(CONNECTIONS)?;
+    tell(&cluster.lab, &["status"])?;
+    let second = cluster.lab.sessions(CONNECTIONS)?;
     let moved = Instant::now();
-    scene
-        .lab
-        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
-            first.have_progressed_since(moved) && second.have_progressed_since(moved)
-        })?;
-    scene.moves_to("ha1", |lab| tell(lab, &["ready", "--node", "ha1"]))?;
-    scene
-        .lab
-        .wait_for("ha2 to count its own", WAIT_TIMEOUT, || {
-            kept(ha2) >= CONNECTIONS as f64
-        })?;
+    cluster.wait_for("all connections to continue", || {
+        first.have_progressed_since(moved) && second.have_progressed_since(moved)
+    })?;
+    cluster.moves_to("ha1", |lab| tell(lab, &["ready", "--node", "ha1"]))?;
+    cluster.wait_for("ha2 to count its own", || kept(ha2) >= CONNECTIONS as f64)?;
     let moved = Instant::now();
-    scene
-        .lab
-        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
-            first.have_progressed_since(moved) && second.have_progressed_since(moved)
-        })?;
+    cluster.wait_for("all connections to continue", || {
+        first.have_progressed_since(moved) && second.have_progressed_since(moved)
+    })?;
     assert_all_survive(first);
     assert_all_survive(second);
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     for node in [ha1, ha2] {
-        scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
+        cluster.wait_for("nothing to be left", || {
             leftovers(node.machine()).is_empty()
         })?;
     }
@@ -143,24 +133,22 @@ fn open_connections_continue_while_the_vip_moves_there_and_back(sandbox: Sandbox
 }
 
 fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", |_| ha1.terminate())?;
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.moves_to("ha2", |_| ha1.terminate())?;
     let stopping = Instant::now();
-    scene
-        .lab
-        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
-            sessions.have_progressed_since(stopping)
-        })?;
+    cluster.wait_for("all connections to continue", || {
+        sessions.have_progressed_since(stopping)
+    })?;
     assert!(ha1.daemon().is_ok(), "it waits for them");
     assert_all_survive(sessions);
     ha1.wait_exit(WAIT_TIMEOUT)?;
     assert_eq!(leftovers(ha1.machine()), "");
 
-    scene.moves_to("ha1", |_| ha1.start())?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", |_| ha1.terminate())?;
+    cluster.moves_to("ha1", |_| ha1.start())?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.moves_to("ha2", |_| ha1.terminate())?;
     ha1.terminate()?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
     assert!(sessions.finish().survived < CONNECTIONS);
@@ -168,41 +156,35 @@ fn a_node_that_stops_waits_for_its_connections_but_not_if_asked_twice(sandbox: S
 }
 
 fn connections_that_outlive_their_time_are_closed(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let text = fs::read_to_string(ha1.config())?;
     fs::write(
         ha1.config(),
         text.with_options("service.*", "drain_timeout = '3s'"),
     )?;
-    tell(&scene.lab, &["reload"])?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.lab.wait_for("ha1 to count them", WAIT_TIMEOUT, || {
-        kept(ha1) >= CONNECTIONS as f64
-    })?;
-    scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
-        leftovers(ha1.machine()).is_empty()
-    })?;
+    tell(&cluster.lab, &["reload"])?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    cluster.wait_for("ha1 to count them", || kept(ha1) >= CONNECTIONS as f64)?;
+    cluster.wait_for("nothing to be left", || leftovers(ha1.machine()).is_empty())?;
     assert!(sessions.finish().survived < CONNECTIONS);
     Ok(())
 }
 
-fn await_progress(scene: &Cluster, all: &[Sessions]) -> Outcome {
+fn await_progress(cluster: &Cluster, all: &[Sessions]) -> Outcome {
     let since = Instant::now();
     let have_progressed = || {
         all.iter()
             .all(|sessions| sessions.have_progressed_since(since))
     };
-    Ok(scene
-        .lab
-        .wait_for("all connections to continue", WAIT_TIMEOUT, have_progressed)?)
+    Ok(cluster.wait_for("all connections to continue", have_progressed)?)
 }
 
 fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(3)
         .config(ConfigSource::Proxied)
         .without_daemons()
@@ -220,33 +202,33 @@ fn connections_of_two_earlier_holders_continue_also_with_listeners_on_the_vip(
         )?;
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     let reload = |text: &str| -> Outcome {
-        for node in scene.lab.nodes() {
+        for node in cluster.lab.nodes() {
             fs::write(node.config(), text)?;
             node.command().arg("reload").succeed()?;
         }
         Ok(())
     };
     reload(&text)?;
-    let mut all = vec![scene.lab.sessions(CONNECTIONS)?];
+    let mut all = vec![cluster.lab.sessions(CONNECTIONS)?];
     reload(&text.with("vip.0.priority.ha2", 110))?;
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
     for next in ["ha3", "ha2", "ha1"] {
-        all.push(scene.lab.sessions(CONNECTIONS)?);
-        await_progress(&scene, &all)?;
-        scene.moves_to(next, |lab| tell(lab, &["move", "vi_1", next]))?;
+        all.push(cluster.lab.sessions(CONNECTIONS)?);
+        await_progress(&cluster, &all)?;
+        cluster.moves_to(next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
-    for machine in scene.lab.machines() {
+    for machine in cluster.lab.machines() {
         crate::support::host::flush_neighbours(machine)?;
     }
-    await_progress(&scene, &all)?;
+    await_progress(&cluster, &all)?;
     for sessions in all {
         assert_all_survive(sessions);
     }
-    scene.assert_one_answerer();
-    for node in scene.lab.nodes() {
-        scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
+    cluster.assert_one_answerer();
+    for node in cluster.lab.nodes() {
+        cluster.wait_for("nothing to be left", || {
             leftovers(node.machine()).is_empty()
         })?;
     }
@@ -273,27 +255,25 @@ fn connections_continue_if_the_vip_is_on_another_network_than_the_nodes(
 }
 
 fn nothing_is_left_when_the_new_or_the_old_holder_dies(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
-    let sessions = [scene.lab.sessions(CONNECTIONS)?];
-    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.moves_to("ha1", |_| ha2.power_off())?;
-    await_progress(&scene, &sessions)?;
-    scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
-        leftovers(ha1.machine()).is_empty()
-    })?;
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let sessions = [cluster.lab.sessions(CONNECTIONS)?];
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    cluster.moves_to("ha1", |_| ha2.power_off())?;
+    await_progress(&cluster, &sessions)?;
+    cluster.wait_for("nothing to be left", || leftovers(ha1.machine()).is_empty())?;
 
-    scene.moves_to("ha2", |_| ha2.power_on())?;
-    await_progress(&scene, &sessions)?;
+    cluster.moves_to("ha2", |_| ha2.power_on())?;
+    await_progress(&cluster, &sessions)?;
     assert_ne!(leftovers(ha2.machine()), "");
     ha1.kill9_daemon()?;
     for node in [ha1, ha2] {
-        scene.lab.wait_for("nothing to be left", WAIT_TIMEOUT, || {
+        cluster.wait_for("nothing to be left", || {
             leftovers(node.machine()).is_empty()
         })?;
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -304,57 +284,61 @@ fn no_new_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Ou
 
 fn no_forwarded_connection_fails_or_waits_during_planned_moves(sandbox: Sandbox) -> Outcome {
     move_under_load(Cluster::of(
-        scene::default_cluster(sandbox).config(ConfigSource::Kernel),
+        cluster::default_cluster(sandbox).config(ConfigSource::Kernel),
     )?)
 }
 
 fn a_forwarded_connection_that_is_half_open_at_a_move_continues(sandbox: Sandbox) -> Outcome {
-    let mut scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
-    scene.parts.client.finish();
-    move_while_half_open(&scene)
+    let mut cluster = Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    cluster.parts.client.finish();
+    move_while_half_open(&cluster)
 }
 
 fn a_forwarded_connection_continues_although_the_new_holder_has_forwarded_its_port_before(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
-    scene.parts.client.finish();
-    let client = scene.lab.machine("client")?.namespace();
+    let mut cluster = Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    cluster.parts.client.finish();
+    let client = cluster.lab.machine("client")?.namespace();
     client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
     // The two connections get different backends.
-    tell(&scene.lab, &["drain", "myweb/web2"])?;
-    move_without_client(&scene, "ha2")?;
+    tell(&cluster.lab, &["drain", "myweb/web2"])?;
+    move_without_client(&cluster, "ha2")?;
     assert_is_answered(client.within(|| TcpStream::connect(TARGET))?)?;
-    tell(&scene.lab, &["ready", "myweb/web2"])?;
-    tell(&scene.lab, &["drain", "myweb/web1"])?;
-    move_without_client(&scene, "ha1")?;
-    move_while_half_open(&scene)
+    tell(&cluster.lab, &["ready", "myweb/web2"])?;
+    tell(&cluster.lab, &["drain", "myweb/web1"])?;
+    move_without_client(&cluster, "ha1")?;
+    move_while_half_open(&cluster)
 }
 
 /// The backend's answer to the SYN arrives after the move, and the client's repeated SYNs can't
 /// begin the connection again.
-fn move_while_half_open(scene: &Cluster) -> Outcome {
-    let nft =
-        |name: &str, rules: &str| scene.lab.machine(name)?.command("nft").arg(rules).succeed();
+fn move_while_half_open(cluster: &Cluster) -> Outcome {
+    let nft = |name: &str, rules: &str| {
+        cluster
+            .lab
+            .machine(name)?
+            .command("nft")
+            .arg(rules)
+            .succeed()
+    };
     let drop_syn = "table ip test { chain input { type filter hook prerouting priority -400; \
                     ip daddr 192.168.56.69 tcp flags == FLAGS counter drop; }; }";
     nft("ha1", &drop_syn.replace("FLAGS", "syn | ack ip ttl 64"))?;
     nft("ha2", &drop_syn.replace("FLAGS", "syn"))?;
     // An open connection through the proxy lets ha1 drain for as long as the test needs.
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let proxied = "[[service]]\nname = 'proxied'\nlisten = ['0.0.0.0:81']\nbackend = [{ name = 'web1', address = '192.168.56.11:9000' }]\n";
     change(ha1, &(file(ha1)? + proxied))?;
-    let client = scene.lab.machine("client")?.namespace();
+    let client = cluster.lab.machine("client")?.namespace();
     let _proxied = client.within(|| TcpStream::connect((VIP, 81)))?;
     let connecting = std::thread::spawn(move || {
         client.within(|| TcpStream::connect_timeout(&TARGET.into(), WAIT_TIMEOUT))
     });
     let is_half_open =
         || nft("ha1", "list table ip test").is_ok_and(|rules| !rules.contains("packets 0"));
-    scene
-        .lab
-        .wait_for("the backend to answer", WAIT_TIMEOUT, is_half_open)?;
-    tell(&scene.lab, &["move", "vi_1", "ha2"])?;
+    cluster.wait_for("the backend to answer", is_half_open)?;
+    tell(&cluster.lab, &["move", "vi_1", "ha2"])?;
     let open = connecting.join().expect("it does not panic")?;
     let requests = "table ip test { chain output { type filter hook output priority 0; \
                     tcp dport 80 tcp flags psh counter; }; }";
@@ -372,7 +356,7 @@ fn move_while_half_open(scene: &Cluster) -> Outcome {
 const SHORTEST_RETRANSMISSION: Duration = Duration::from_millis(200);
 
 /// The number of packets that the client has sent again.
-fn count_repeated_packets(scene: &Cluster) -> Result<u64, Box<dyn std::error::Error>> {
+fn count_repeated_packets(cluster: &Cluster) -> Result<u64, Box<dyn std::error::Error>> {
     let arguments = [
         "--ignore",
         "--noupdate",
@@ -380,7 +364,7 @@ fn count_repeated_packets(scene: &Cluster) -> Result<u64, Box<dyn std::error::Er
         "--json",
         "TcpRetransSegs",
     ];
-    let counters = scene
+    let counters = cluster
         .lab
         .machine("client")?
         .command("nstat")
@@ -392,19 +376,19 @@ fn count_repeated_packets(scene: &Cluster) -> Result<u64, Box<dyn std::error::Er
         .ok_or("nstat has no such counter")?)
 }
 
-fn move_under_load(mut scene: Cluster) -> Outcome {
-    scene.parts.client = scene.lab.client(ClientPlan {
+fn move_under_load(mut cluster: Cluster) -> Outcome {
+    cluster.parts.client = cluster.lab.client(ClientPlan {
         interval: Duration::from_millis(2),
         ..ClientPlan::of(TARGET)
     })?;
     let began = Instant::now();
-    let repeated_before = count_repeated_packets(&scene)?;
+    let repeated_before = count_repeated_packets(&cluster)?;
     for next in ["ha2", "ha1"].repeat(50) {
-        scene.moves_within(FAILOVER, next, |lab| tell(lab, &["move", "vi_1", next]))?;
+        cluster.moves_within(FAILOVER, next, |lab| tell(lab, &["move", "vi_1", next]))?;
     }
-    scene.parts.client.finish();
-    let tally = scene.client.total();
-    let exchanges = scene.client.exchanges(began);
+    cluster.parts.client.finish();
+    let tally = cluster.client.total();
+    let exchanges = cluster.client.exchanges(began);
     let longest = exchanges
         .iter()
         .map(|exchange| exchange.ended - exchange.started)
@@ -418,7 +402,7 @@ fn move_under_load(mut scene: Cluster) -> Outcome {
     assert_eq!(tally.failed(), 0);
     // A busy machine delays requests, too. A lost packet also shows in the counters of the client's
     // kernel.
-    let repeated = count_repeated_packets(&scene)? - repeated_before;
+    let repeated = count_repeated_packets(&cluster)? - repeated_before;
     assert!(
         longest < SHORTEST_RETRANSMISSION || repeated == 0,
         "{repeated} packets were lost: {longest:?}"
@@ -429,26 +413,26 @@ fn move_under_load(mut scene: Cluster) -> Outcome {
 fn a_connection_continues_although_the_new_holder_has_its_ports_in_time_wait(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = start(sandbox)?;
-    scene.parts.client.finish();
-    let client = scene.lab.machine("client")?.namespace();
+    let mut cluster = start(sandbox)?;
+    cluster.parts.client.finish();
+    let client = cluster.lab.machine("client")?.namespace();
     client.within(|| fs::write("/proc/sys/net/ipv4/ip_local_port_range", "20000 20000"))?;
     let connect = || client.within(|| TcpStream::connect(TARGET));
     assert_is_answered(connect()?)?;
-    move_without_client(&scene, "ha2")?;
+    move_without_client(&cluster, "ha2")?;
     let open = connect()?;
-    move_without_client(&scene, "ha1")?;
+    move_without_client(&cluster, "ha1")?;
     assert_is_answered(open)
 }
 
-fn move_without_client(scene: &Cluster, to: &str) -> Outcome {
-    let before = scene.arp_monitor.announcements(to);
-    tell(&scene.lab, &["move", "vi_1", to])?;
+fn move_without_client(cluster: &Cluster, to: &str) -> Outcome {
+    let before = cluster.arp_monitor.announcements(to);
+    tell(&cluster.lab, &["move", "vi_1", to])?;
     let has_moved = || {
-        scene.arp_monitor.holder().as_deref() == Some(to)
-            && scene.arp_monitor.announcements(to) > before
+        cluster.arp_monitor.holder().as_deref() == Some(to)
+            && cluster.arp_monitor.announcements(to) > before
     };
-    Ok(scene.lab.wait_for("the move", WAIT_TIMEOUT, has_moved)?)
+    Ok(cluster.wait_for("the move", has_moved)?)
 }
 
 /// Sends a request. The server closes the connection first.

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
+use crate::support::cluster::{self, VIP, WAIT_TIMEOUT, has_vip, sum};
 use crate::support::echo::{ask, serve_each};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::change;
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_vip, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_proxy_passes_all_scenarios).long(),
@@ -87,7 +87,7 @@ const UDP: &str = "protocol = 'udp'";
 const REPEAT: Duration = Duration::from_millis(100);
 
 fn run(sandbox: Sandbox, mode: &'static str, scenarios: &[(&str, Scenario)]) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -265,7 +265,7 @@ fn no_backend(service: &Service<'_>) -> Outcome {
     service
         .lab
         .wait_for("the check to fail", WAIT_TIMEOUT, || {
-            scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
+            cluster::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
         })?;
     let error = service
         .connect(b'.')
@@ -334,7 +334,7 @@ fn sender_first(service: &Service<'_>) -> Outcome {
     service
         .lab
         .wait_for("the check to fail", WAIT_TIMEOUT, || {
-            scene::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
+            cluster::backend(service.node, "web1").is_ok_and(|backend| backend["health"] == "down")
         })?;
     let sender = service.sender(Ipv4Addr::UNSPECIFIED, 0)?;
     assert!((0..3).all(|_| exchange(&sender).is_err()));

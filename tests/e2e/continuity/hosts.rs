@@ -18,13 +18,13 @@ use chinthe_privileged::probes::has_ring_expressions;
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::SockRef;
 
+use crate::support::cluster::{self, Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::echo::{ask, listen_on};
 use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program as _;
-use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -228,7 +228,7 @@ type Fates = Vec<((&'static str, Program), [Fate; 2])>;
 impl Cluster<Row> {
     /// Returns when ha1 holds the VIP.
     fn start(sandbox: Sandbox, host: Host) -> Result<Self, Box<dyn Error>> {
-        let builder = scene::with_file(sandbox, CONFIG).backends(4);
+        let builder = cluster::with_file(sandbox, CONFIG).backends(4);
         let lab = builder.without_daemons().start()?;
         match host {
             Host::PortFilter => drop(Command::new("nft").arg(PORT_FILTER).succeed()?),
@@ -270,7 +270,7 @@ impl Cluster<Row> {
             lab.node("ha1")?.start()?;
             lab.node("ha2")?.start()?;
             lab.wait_for("both nodes", WAIT_TIMEOUT, || {
-                lab.nodes().iter().all(scene::is_ready)
+                lab.nodes().iter().all(cluster::is_ready)
             })?;
             cluster.await_holder("ha1")?;
         }

@@ -8,11 +8,11 @@ use std::time::Duration;
 use chinthe_lab::{Lab, Node, Sandbox, TARGET_IPV6, holds_within, is_emulated};
 use socket2::{Domain, SockRef, Socket, Type};
 
+use crate::support::cluster::{self, VIP, WAIT_TIMEOUT};
 use crate::support::forwarded::timeouts;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(moved_connections_outlast_the_short_timeouts_also_from_a_reused_port).long(),
@@ -121,17 +121,17 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
          check.type = 'none'\npath_check = false\n\
          backend = [{{ name = 'ipv4', address = '192.168.56.11:{PORT}' }}, {{ name = 'ipv6', address = '[fd56::11]:{PORT}' }}]"
     );
-    let lab = scene::with_file(sandbox, config).start()?;
+    let lab = cluster::with_file(sandbox, config).start()?;
     await_slowly(&lab, "the start", || {
-        holds(&lab, "ha1") && lab.nodes().iter().all(scene::is_ready)
+        holds(&lab, "ha1") && lab.nodes().iter().all(cluster::is_ready)
     })?;
     Ok(lab)
 }
 
 /// Whether the node holds the VIP. ha2 runs all the time, and has to agree.
 fn holds(lab: &Lab, name: &str) -> bool {
-    let holder_for = |node| lab.node(node).ok().and_then(scene::holder);
-    lab.machine(name).is_ok_and(scene::has_vip) && holder_for("ha2").as_deref() == Some(name)
+    let holder_for = |node| lab.node(node).ok().and_then(cluster::holder);
+    lab.machine(name).is_ok_and(cluster::has_vip) && holder_for("ha2").as_deref() == Some(name)
 }
 
 /// Waits for a condition that is expensive in an emulated machine.
@@ -217,7 +217,7 @@ fn move_and_stay_idle(sandbox: Sandbox, moves: &[Move]) -> Outcome {
             .exchange()
             .map_err(|error| format!("{client} after its idle time: {error}"))?;
     }
-    let holder = scene::holder(ha2).ok_or("no holder")?;
+    let holder = cluster::holder(ha2).ok_or("no holder")?;
     let closed = timeouts(lab.node(&holder)?, (VIP, PORT).into())?.remove(&20_001);
     assert!(
         closed <= Some(120),

@@ -13,6 +13,7 @@ use chinthe_lab::{
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::echo::{ask_within, assert_all_survive, listen_on, serve_echo};
 use crate::support::edit::Edit;
 use crate::support::firewall::nft;
@@ -22,7 +23,6 @@ use crate::support::host;
 use crate::support::problems::await_problem;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::session_process::SessionProcess;
 
 pub(super) const TESTS: &[Test] = &[
@@ -75,7 +75,7 @@ const LONGEST_STALL: Duration = Duration::from_secs(2);
 
 fn start(sandbox: Sandbox, nodes: usize) -> Result<Cluster, Box<dyn std::error::Error>> {
     Ok(Cluster::of(
-        scene::default_cluster(sandbox)
+        cluster::default_cluster(sandbox)
             .nodes(nodes)
             .config(ConfigSource::Kernel),
     )?)
@@ -110,19 +110,17 @@ fn a_connection_continues_after_a_power_off_with_the_file_of_the_guide(
     }
     let page = include_str!("../../../config/guide/connections.md");
     let file = guide::block(page, "## Keep connections when a node dies", "toml");
-    let scene = Cluster::of(scene::with_file(sandbox, file))?;
-    let client = scene.lab.machine("client")?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, file))?;
+    let client = cluster.lab.machine("client")?;
     let mut stream = client
         .namespace()
         .within(|| TcpStream::connect((VIP, 80)))?;
     stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
-    let ha2 = scene.node("ha2")?;
+    let ha2 = cluster.node("ha2")?;
     let port = format!("sport={} ", stream.local_addr()?.port());
     let has_replica = || count_entries(ha2, &port) > 0;
-    scene
-        .lab
-        .wait_for("the replica", WAIT_TIMEOUT, has_replica)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    cluster.wait_for("the replica", has_replica)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let mut version = [0; 5];
     stream.read_exact(&mut version)?;
@@ -131,14 +129,14 @@ fn a_connection_continues_after_a_power_off_with_the_file_of_the_guide(
 }
 
 fn open_connections_continue_while_both_nodes_are_replaced(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 2)?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    await_copies(&scene.lab, "ha2", CONNECTIONS)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    let cluster = start(sandbox, 2)?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    await_copies(&cluster.lab, "ha2", CONNECTIONS)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     // It comes back without any memory, and takes the VIP when it knows all connections.
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.power_on())?;
-    await_copies(&scene.lab, "ha2", CONNECTIONS)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_both())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.power_on())?;
+    await_copies(&cluster.lab, "ha2", CONNECTIONS)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_both())?;
     assert_no_end_or_stall(sessions);
     Ok(())
 }
@@ -203,7 +201,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(nodes)
         .config(ConfigSource::Kernel)
         .without_daemons()
@@ -216,10 +214,10 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         )?;
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = Cluster::watch(lab)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     share_hosts(lab)?;
     let mut all = vec![SessionProcess::start(lab, count)?];
     await_copies(lab, "ha2", count)?;
@@ -233,7 +231,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         (Node::stop_both, Node::cont),
     ];
     for (fault, repair) in faults {
-        scene.moves_to("ha2", |_| fault(ha1))?;
+        cluster.moves_to("ha2", |_| fault(ha1))?;
         for machine in lab.machines() {
             host::flush_neighbours(machine)?;
         }
@@ -241,7 +239,7 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
         all.push(SessionProcess::start(lab, 20)?);
         all.iter_mut()
             .try_for_each(SessionProcess::await_progress)?;
-        scene.moves_to("ha1", |_| repair(ha1))?;
+        cluster.moves_to("ha1", |_| repair(ha1))?;
         share_hosts(lab)?;
         all.iter_mut()
             .try_for_each(SessionProcess::await_progress)?;
@@ -269,8 +267,8 @@ fn every_fault(sandbox: Sandbox, nodes: usize, count: usize) -> Outcome {
     ha2.power_off()?;
     ha2.power_on()?;
     share_hosts(lab)?;
-    scene.await_home()?;
-    scene.moves_to("ha2", |_| ha1.power_off())?;
+    cluster.await_home()?;
+    cluster.moves_to("ha2", |_| ha1.power_off())?;
     all.iter_mut()
         .try_for_each(SessionProcess::await_progress)?;
     all.into_iter().try_for_each(SessionProcess::finish)
@@ -293,15 +291,13 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start(sandbox, 2)?;
-    let ha2 = scene.node("ha2")?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    let cluster = start(sandbox, 2)?;
+    let ha2 = cluster.node("ha2")?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
     let copies = || count_entries(ha2, &format!("dst={VIP} sport=9000"));
-    scene
-        .lab
-        .wait_for("the IPv4 connections to be copied", WAIT_TIMEOUT, || {
-            copies() == CONNECTIONS / 2
-        })?;
+    cluster.wait_for("the IPv4 connections to be copied", || {
+        copies() == CONNECTIONS / 2
+    })?;
     ha2.terminate()?;
     ha2.wait_exit(WAIT_TIMEOUT)?;
     assert_eq!(copies(), 0);
@@ -309,27 +305,25 @@ fn a_stop_leaves_no_connection_in_the_kernel_and_a_start_names_a_firewall_that_d
         "table ip docker { chain forward { type filter hook forward priority 0; policy drop; }; }";
     ha2.machine().command("nft").arg(rules).succeed()?;
     ha2.start()?;
-    scene
-        .lab
-        .wait_for("the log to name the chain", WAIT_TIMEOUT, || {
-            ha2.log_text().contains("docker forward")
-        })?;
+    cluster.wait_for("the log to name the chain", || {
+        ha2.log_text().contains("docker forward")
+    })?;
     assert_no_end_or_stall(sessions);
     Ok(())
 }
 
 fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox) -> Outcome {
-    let mut scene = start(sandbox, 2)?;
-    scene.parts.client.finish();
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let mut cluster = start(sandbox, 2)?;
+    cluster.parts.client.finish();
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let mut sessions = SessionProcess::start(lab, 30)?;
     for (holder, next) in [(ha1, "ha2"), (ha2, "ha1")] {
         sessions.await_progress()?;
         holder.command().args(["move", "vi_1", next]).succeed()?;
         lab.wait_for("the move", WAIT_TIMEOUT, || {
-            scene.arp_monitor.holder().as_deref() == Some(next)
+            cluster.arp_monitor.holder().as_deref() == Some(next)
         })?;
         sessions.await_progress()?;
         let routes = holder
@@ -347,7 +341,7 @@ fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox)
     sessions.await_progress()?;
     ha1.power_off()?;
     lab.wait_for("the takeover", WAIT_TIMEOUT, || {
-        scene.arp_monitor.holder().as_deref() == Some("ha2")
+        cluster.arp_monitor.holder().as_deref() == Some("ha2")
     })?;
     sessions.await_progress()?;
     sessions.finish()
@@ -356,27 +350,27 @@ fn busy_connections_continue_through_two_moves_and_a_power_off(sandbox: Sandbox)
 fn open_connections_continue_on_a_third_node_although_datagrams_get_lost(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = start(sandbox, 3)?;
-    lose_datagrams(&scene.lab)?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
+    let cluster = start(sandbox, 3)?;
+    lose_datagrams(&cluster.lab)?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
     for node in ["ha2", "ha3"] {
-        await_copies(&scene.lab, node, CONNECTIONS)?;
+        await_copies(&cluster.lab, node, CONNECTIONS)?;
     }
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
-    scene.moves_to("ha3", |lab| lab.node("ha2")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    cluster.moves_to("ha3", |lab| lab.node("ha2")?.kill9_daemon())?;
     assert_no_end_or_stall(sessions);
     Ok(())
 }
 
 /// A new holder can get a copy late. Until then it has to drop the backend's packets.
 fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 2)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start(sandbox, 2)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
     ha1.command().args(["drain", "myweb/web1"]).succeed()?;
     let drained = Instant::now();
     lab.wait_for("web2 to get all connections", WAIT_TIMEOUT, || {
-        let tally = scene.client.tally(drained);
+        let tally = cluster.client.tally(drained);
         tally
             .answers
             .get("web2")
@@ -401,19 +395,17 @@ fn a_drained_backend_gets_no_reset_for_a_connection_without_a_copy(sandbox: Sand
 }
 
 fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
-    let mut scene = start(sandbox, 2)?;
+    let mut cluster = start(sandbox, 2)?;
     // The other node may have served the first requests.
-    scene.parts.client.finish();
-    scene.parts.client = scene.lab.client(scene::requests_to(TARGET))?;
-    scene.lab.wait_for("some answers", WAIT_TIMEOUT, || {
-        scene.client.total().answered() > 100
-    })?;
-    scene.parts.client.finish();
-    let tally = scene.client.total();
+    cluster.parts.client.finish();
+    cluster.parts.client = cluster.lab.client(cluster::requests_to(TARGET))?;
+    cluster.wait_for("some answers", || cluster.client.total().answered() > 100)?;
+    cluster.parts.client.finish();
+    let tally = cluster.client.total();
     let one = tally.answers["web1"];
     let two = tally.answers["web2"];
     assert!(one.abs_diff(two) <= 1, "{tally:?}");
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let counted = || {
         sum(
             ha1,
@@ -421,11 +413,9 @@ fn new_connections_get_the_backends_in_turn(sandbox: Sandbox) -> Outcome {
             &["service=\"myweb\""],
         )
     };
-    scene
-        .lab
-        .wait_for("the connections to be counted", WAIT_TIMEOUT, || {
-            counted().is_ok_and(|counted| counted >= (one + two) as f64)
-        })?;
+    cluster.wait_for("the connections to be counted", || {
+        counted().is_ok_and(|counted| counted >= (one + two) as f64)
+    })?;
     Ok(())
 }
 
@@ -437,9 +427,9 @@ fn is_up(node: &Node, web: &str) -> bool {
 fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = start(sandbox, 2)?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start(sandbox, 2)?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    let ha1 = cluster.node("ha1")?;
     let has_web1 = || {
         let rules = nft(
             ha1.machine(),
@@ -448,58 +438,46 @@ fn a_backend_that_goes_down_gets_no_new_connections_and_the_others_keep_theirs(
         .ok()?;
         Some(rules.replace(',', " ").contains(": 192.168.56.11 . 80 "))
     };
-    scene
-        .lab
-        .wait_for("rules with web1", WAIT_TIMEOUT, || has_web1() == Some(true))?;
-    scene.lab.web("web1")?.stop()?;
-    scene
-        .lab
-        .wait_for("web1 to be down", WAIT_TIMEOUT, || !is_up(ha1, "web1"))?;
+    cluster.wait_for("rules with web1", || has_web1() == Some(true))?;
+    cluster.lab.web("web1")?.stop()?;
+    cluster.wait_for("web1 to be down", || !is_up(ha1, "web1"))?;
     // The forwarder changes the rules a moment later.
-    scene.lab.wait_for("rules without web1", WAIT_TIMEOUT, || {
-        has_web1() == Some(false)
-    })?;
+    cluster.wait_for("rules without web1", || has_web1() == Some(false))?;
     let down = Instant::now();
-    scene
-        .lab
-        .wait_for("the other one to answer", WAIT_TIMEOUT, || {
-            scene
-                .client
-                .tally(down)
-                .answers
-                .get("web2")
-                .is_some_and(|answers| *answers > 50)
-        })?;
-    let late = scene
+    cluster.wait_for("the other one to answer", || {
+        cluster
+            .client
+            .tally(down)
+            .answers
+            .get("web2")
+            .is_some_and(|answers| *answers > 50)
+    })?;
+    let late = cluster
         .client
         .exchanges(down)
         .into_iter()
         .filter(|exchange| exchange.started > down);
     let failed: Vec<_> = late.filter(|exchange| exchange.outcome.is_err()).collect();
     assert!(failed.is_empty(), "{failed:?}");
-    scene.lab.web("web1")?.start()?;
-    scene
-        .lab
-        .wait_for("web1 to be up", WAIT_TIMEOUT, || is_up(ha1, "web1"))?;
+    cluster.lab.web("web1")?.start()?;
+    cluster.wait_for("web1 to be up", || is_up(ha1, "web1"))?;
     let up = Instant::now();
-    scene.lab.wait_for("web1 to answer", WAIT_TIMEOUT, || {
-        scene.client.tally(up).answers.contains_key("web1")
+    cluster.wait_for("web1 to answer", || {
+        cluster.client.tally(up).answers.contains_key("web1")
     })?;
     // Drained backends keep their connections.
     ha1.command().args(["drain", "sessions/web1"]).succeed()?;
     let drained = Instant::now();
-    scene
-        .lab
-        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
-            sessions.have_progressed_since(drained)
-        })?;
+    cluster.wait_for("all connections to continue", || {
+        sessions.have_progressed_since(drained)
+    })?;
     assert_no_end_or_stall(sessions);
     Ok(())
 }
 
 fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 2)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start(sandbox, 2)?;
+    let ha1 = cluster.node("ha1")?;
     let doctor = |status| {
         ha1.command()
             .args(["doctor", "--node", "ha1", "--config"])
@@ -508,7 +486,7 @@ fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
     };
     let text = doctor(0)?;
     assert!(text.contains("the kernel forwards packets"), "{text}");
-    scene.moves_to("ha2", |lab| {
+    cluster.moves_to("ha2", |lab| {
         let setting = "/proc/sys/net/ipv4/conf/eth1/forwarding";
         let set = lab
             .machine("ha1")?
@@ -518,31 +496,29 @@ fn a_host_that_forwards_nothing_is_named(sandbox: Sandbox) -> Outcome {
         Ok(())
     })?;
     let status = || {
-        scene
+        cluster
             .node("ha2")?
             .command()
             .arg("status")
             .exit_with(WELL_OR_DEGRADED)
     };
     let what = "`net.ipv4.conf.eth1.forwarding` is 0";
-    scene
-        .lab
-        .wait_for("the status to say why", WAIT_TIMEOUT, || {
-            status().is_ok_and(|status| status.contains(what))
-        })?;
+    cluster.wait_for("the status to say why", || {
+        status().is_ok_and(|status| status.contains(what))
+    })?;
     let text = doctor(1)?;
     assert!(text.contains(what), "{text}");
     Ok(())
 }
 
 fn a_rule_that_translates_first_and_a_backend_on_a_node_are_named(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 1)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start(sandbox, 1)?;
+    let ha1 = cluster.node("ha1")?;
     let first =
         "table ip first { chain post { type nat hook postrouting priority -199; masquerade; }; }";
     ha1.machine().command("nft").arg(first).succeed()?;
     await_problem(
-        &scene.lab,
+        &cluster.lab,
         "ha1",
         "forwarding_overridden",
         &["192.168.56.69:80"],
@@ -551,20 +527,20 @@ fn a_rule_that_translates_first_and_a_backend_on_a_node_are_named(sandbox: Sandb
         ha1,
         &(file(ha1)? + "[[service.backend]]\nname = 'own'\naddress = 'localhost:9000'\n"),
     )?;
-    await_problem(&scene.lab, "ha1", "backend_on_node", &["`sessions/own`"])
+    await_problem(&cluster.lab, "ha1", "backend_on_node", &["`sessions/own`"])
 }
 
 fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
     sandbox: Sandbox,
 ) -> Outcome {
-    let mut scene = Cluster::of(
-        scene::default_cluster(sandbox)
+    let mut cluster = Cluster::of(
+        cluster::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Proxied),
     )?;
-    scene.parts.client.finish();
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
+    cluster.parts.client.finish();
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
     // Without a firewall the kernel tracks no connections, until the forwarder adds its rules.
     ha1.machine()
         .command("nft")
@@ -605,12 +581,12 @@ fn proxied_connections_continue_while_a_forwarded_service_comes_and_goes(
 fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandbox) -> Outcome {
     let service = "[[service]]\nname = 'closing'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene = Cluster::of(scene::with_file(
+    let cluster = Cluster::of(cluster::with_file(
         sandbox,
         format!("{DEFAULT_CONFIG}{service}"),
     ))?;
-    let web1 = scene.lab.machine("web1")?;
-    let client = scene.lab.machine("client")?;
+    let web1 = cluster.lab.machine("web1")?;
+    let client = cluster.lab.machine("client")?;
     // A reset does not end TIME_WAIT then.
     host::set(web1, "ipv4/tcp_rfc1337", "1")?;
     let listener = listen_on(web1, (Ipv4Addr::UNSPECIFIED, 81))?;
@@ -619,7 +595,7 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
         let address = Ipv4Addr::new(192, 168, 56, host);
         client.add_address(address, 24)?;
         if host == 153 {
-            scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+            cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
         }
         for port in 20_000..20_020 {
             let socket = client
@@ -642,14 +618,14 @@ fn a_port_that_the_backend_has_in_time_wait_serves_another_client(sandbox: Sandb
 fn start_with_echo(sandbox: Sandbox) -> Result<Cluster, Box<dyn std::error::Error>> {
     let service = "[[service]]\nname = 'echo'\nlisten = ['0.0.0.0:81']\nforward = 'kernel'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:81' }]\n";
-    let scene = Cluster::of(scene::with_file(
+    let cluster = Cluster::of(cluster::with_file(
         sandbox,
         format!("{DEFAULT_CONFIG}{service}"),
     ))?;
-    let web1 = scene.lab.machine("web1")?;
+    let web1 = cluster.lab.machine("web1")?;
     let listener = listen_on(web1, (Ipv4Addr::UNSPECIFIED, 81))?;
     serve_echo(listener);
-    Ok(scene)
+    Ok(cluster)
 }
 
 fn echo(stream: &TcpStream) -> io::Result<()> {
@@ -690,20 +666,20 @@ fn a_client_can_end_its_direction_while_its_entry_is_missing(sandbox: Sandbox) -
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start_with_echo(sandbox)?;
+    let cluster = start_with_echo(sandbox)?;
     let mut stream = connect_from(
-        scene.lab.machine("client")?,
+        cluster.lab.machine("client")?,
         (Ipv4Addr::UNSPECIFIED, 0).into(),
     )?;
-    await_copies(&scene.lab, "ha2", 1)?;
-    let ha1 = scene.node("ha1")?;
+    await_copies(&cluster.lab, "ha2", 1)?;
+    let ha1 = cluster.node("ha1")?;
     // The firewall would drop the FIN.
     nft(ha1.machine(), &["delete", "table", "inet", "firewall"])?;
-    let forwarder = flush_unnoticed(&scene.lab, ha1)?;
+    let forwarder = flush_unnoticed(&cluster.lab, ha1)?;
     stream.shutdown(Shutdown::Write)?;
     // The FIN arrives before this connection's first packet.
     connect_from(
-        scene.lab.machine("client")?,
+        cluster.lab.machine("client")?,
         (Ipv4Addr::UNSPECIFIED, 0).into(),
     )?;
     kill_process(forwarder, Signal::CONT)?;
@@ -717,14 +693,14 @@ fn the_holders_own_resets_do_not_reach_a_connection_without_an_entry(sandbox: Sa
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start_with_echo(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start_with_echo(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let stream = connect_from(
-        scene.lab.machine("client")?,
+        cluster.lab.machine("client")?,
         (Ipv4Addr::UNSPECIFIED, 20_000).into(),
     )?;
-    await_copies(&scene.lab, "ha2", 1)?;
-    let forwarder = flush_unnoticed(&scene.lab, ha1)?;
+    await_copies(&cluster.lab, "ha2", 1)?;
+    let forwarder = flush_unnoticed(&cluster.lab, ha1)?;
     let check = ha1
         .machine()
         .namespace()
@@ -751,19 +727,19 @@ fn a_new_forwarder_gets_flushed_entries_back_from_the_other_node(sandbox: Sandbo
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start_with_echo(sandbox)?;
+    let cluster = start_with_echo(sandbox)?;
     let connect = |name| {
         connect_from(
-            scene.lab.machine(name)?,
+            cluster.lab.machine(name)?,
             (Ipv4Addr::UNSPECIFIED, 20_000).into(),
         )
     };
     let first = connect("client")?;
     let mut second = connect("web2")?;
-    await_copies(&scene.lab, "ha2", 2)?;
-    let forwarder = flush_unnoticed(&scene.lab, scene.node("ha1")?)?;
+    await_copies(&cluster.lab, "ha2", 2)?;
+    let forwarder = flush_unnoticed(&cluster.lab, cluster.node("ha1")?)?;
     second.write_all(b"a")?;
-    await_unknown_packet(&scene.lab, scene.node("ha1")?, 81)?;
+    await_unknown_packet(&cluster.lab, cluster.node("ha1")?, 81)?;
     kill_process(forwarder, Signal::KILL)?;
     echo(&second)?;
     Ok(echo(&first)?)
@@ -775,10 +751,10 @@ fn connections_continue_after_a_flush_of_both_rules_and_entries(sandbox: Sandbox
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start(sandbox, 2)?;
-    let ha1 = scene.node("ha1")?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    await_copies(&scene.lab, "ha2", CONNECTIONS)?;
+    let cluster = start(sandbox, 2)?;
+    let ha1 = cluster.node("ha1")?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    await_copies(&cluster.lab, "ha2", CONNECTIONS)?;
     let forwarder = *ha1
         .processes("forwarder")
         .first()
@@ -792,7 +768,7 @@ fn connections_continue_after_a_flush_of_both_rules_and_entries(sandbox: Sandbox
         .command("conntrack")
         .arg("--flush")
         .succeed()?;
-    await_unknown_packet(&scene.lab, ha1, SESSIONS_PORT)?;
+    await_unknown_packet(&cluster.lab, ha1, SESSIONS_PORT)?;
     kill_process(forwarder, Signal::CONT)?;
     let survivors = sessions.finish();
     assert_eq!(survivors.survived, survivors.all);
@@ -804,10 +780,10 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
     if !is_installed("conntrack", "conntrack") {
         return Ok(());
     }
-    let scene = start_with_echo(sandbox)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
-    let client = scene.lab.machine("client")?;
+    let cluster = start_with_echo(sandbox)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let client = cluster.lab.machine("client")?;
     let open = |host: u8,
                 ports: Range<u16>,
                 connect: Connect|
@@ -853,15 +829,15 @@ fn clients_with_the_same_ports_keep_their_connections_in_a_flush(sandbox: Sandbo
 fn connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_brain(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = start_with_echo(sandbox)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = start_with_echo(sandbox)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let stream = connect_from(lab.machine("client")?, (Ipv4Addr::UNSPECIFIED, 0).into())?;
     await_copies(lab, "ha2", 1)?;
     ha1.machine().cut_off(true)?;
     lab.wait_for("the second holder", WAIT_TIMEOUT, || {
-        scene::has_vip(ha2.machine())
+        cluster::has_vip(ha2.machine())
     })?;
     (0..100).try_for_each(|_| echo(&stream))?;
     lab.wait_for("the end of the replication", WAIT_TIMEOUT, || {
@@ -869,28 +845,26 @@ fn connections_continue_on_a_holder_that_has_missed_their_packets_in_a_split_bra
     })?;
     ha1.machine().cut_off(false)?;
     lab.wait_for("the second holder to yield", WAIT_TIMEOUT, || {
-        !scene::has_vip(ha2.machine())
+        !cluster::has_vip(ha2.machine())
     })?;
     Ok((0..100).try_for_each(|_| echo(&stream))?)
 }
 
 /// That also happens to a connection that was too young for a replica when its holder died.
 fn a_connection_that_no_node_has_gets_a_reset(sandbox: Sandbox) -> Outcome {
-    let scene = start_with_echo(sandbox)?;
-    let stream = scene
+    let cluster = start_with_echo(sandbox)?;
+    let stream = cluster
         .lab
         .machine("client")?
         .namespace()
         .within(|| TcpStream::connect((VIP, 81)))?;
     echo(&stream)?;
-    scene.lab.nodes().iter().try_for_each(Node::power_off)?;
-    scene.node("ha1")?.power_on()?;
+    cluster.lab.nodes().iter().try_for_each(Node::power_off)?;
+    cluster.node("ha1")?.power_on()?;
     let since = Instant::now();
-    scene
-        .lab
-        .wait_for("new clients to be served", WAIT_TIMEOUT, || {
-            scene.client.answered_since(since)
-        })?;
+    cluster.wait_for("new clients to be served", || {
+        cluster.client.answered_since(since)
+    })?;
     assert_eq!(
         echo(&stream).map_err(|error| error.kind()),
         Err(io::ErrorKind::ConnectionReset)
@@ -901,19 +875,17 @@ fn a_connection_that_no_node_has_gets_a_reset(sandbox: Sandbox) -> Outcome {
 /// The backup gets copies of its own connections, which must not replace the entries of its
 /// firewall.
 fn a_client_on_a_backup_node_keeps_its_connections(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 2)?;
-    let sessions = scene
+    let cluster = start(sandbox, 2)?;
+    let sessions = cluster
         .lab
         .machine("ha2")?
         .namespace()
         .within(|| Sessions::open(10))?;
-    await_copies(&scene.lab, "ha2", 10)?;
+    await_copies(&cluster.lab, "ha2", 10)?;
     let copied = Instant::now() + Duration::from_millis(200);
-    scene
-        .lab
-        .wait_for("all connections to continue", WAIT_TIMEOUT, || {
-            sessions.have_progressed_since(copied)
-        })?;
+    cluster.wait_for("all connections to continue", || {
+        sessions.have_progressed_since(copied)
+    })?;
     assert_no_end_or_stall(sessions);
     Ok(())
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use chinthe_lab::{Machine, Node, Sandbox, TARGET_IPV6, holds_within};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::cluster::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT, has_vip, holder};
 use crate::support::edit::Edit;
 use crate::support::firewall::{await_spreading, drop_packets};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
@@ -18,7 +19,6 @@ use crate::support::host;
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT, has_vip, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_continue_while_the_vip_moves_on_and_returns_and_the_status_counts_them)
@@ -88,7 +88,7 @@ impl Cluster<Programs> {
              priority = {{ ha1 = 110 }}\npreempt_damping = false\n{options}"
         );
         install(CHINTHE)?;
-        let builder = scene::with_file(sandbox, text)
+        let builder = cluster::with_file(sandbox, text)
             .program(INSTALLED)
             .nodes(nodes);
         let lab = builder.without_daemons().start()?;
@@ -136,11 +136,7 @@ impl Cluster<Programs> {
             node.status()
                 .is_ok_and(|status| status["vips"][0]["draining_connections"] == count)
         };
-        Ok(self.lab.wait_for(
-            &format!("{name} to count {count} connections"),
-            WAIT_TIMEOUT,
-            is_shown,
-        )?)
+        Ok(self.wait_for(&format!("{name} to count {count} connections"), is_shown)?)
     }
 
     /// Opens four connections from a machine: over both IP versions to both programs. The node with
@@ -327,9 +323,7 @@ fn a_failed_check_with_a_weight_resets_them_only_through_a_move(sandbox: Sandbox
             node.status()
                 .is_ok_and(|status| status["vips"][0]["effective_priority"] == priority)
         };
-        cluster
-            .lab
-            .wait_for("the lower priority", WAIT_TIMEOUT, has_dropped)?;
+        cluster.wait_for("the lower priority", has_dropped)?;
     }
     assert_continue(&open);
     set_check(cluster.lab.node("ha2")?, 0)?;
@@ -353,9 +347,7 @@ fn those_at_other_ports_get_a_reset_when_the_holder_stops_hangs_or_dies(
 
     let open = cluster.connect("client", 1)?;
     ha1.stop_daemon()?;
-    cluster.lab.wait_for("the takeover", WAIT_TIMEOUT, || {
-        holder(ha2).as_deref() == Some("ha2")
-    })?;
+    cluster.wait_for("the takeover", || holder(ha2).as_deref() == Some("ha2"))?;
     ha1.cont()?;
     assert_reset_on_both_ends(&open);
     cluster.await_only("ha1")?;
@@ -454,7 +446,7 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
     let await_status = |code, text: &str| {
         let status = || ha1.command().arg("status").exit_with(&[code]);
         let is_shown = || status().is_ok_and(|status| status.contains(text));
-        cluster.lab.wait_for(text, WAIT_TIMEOUT, is_shown)
+        cluster.wait_for(text, is_shown)
     };
     let closed = format!("ip6 daddr {TARGET_IPV6} tcp dport {ON_VIP}");
 
@@ -478,15 +470,13 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
         .succeed()?;
     let connect =
         || TcpStream::connect_timeout(&(TARGET_IPV6, ON_VIP).into(), Duration::from_millis(200));
-    cluster
-        .lab
-        .wait_for("a note in place of the outage", WAIT_TIMEOUT, || {
-            if client.namespace().within(connect).is_ok() {
-                drop(cluster.listeners[0][2].accept());
-            }
-            let status = ha1.command().arg("status").succeed();
-            status.is_ok_and(|status| status.contains("although clients arrive"))
-        })?;
+    cluster.wait_for("a note in place of the outage", || {
+        if client.namespace().within(connect).is_ok() {
+            drop(cluster.listeners[0][2].accept());
+        }
+        let status = ha1.command().arg("status").succeed();
+        status.is_ok_and(|status| status.contains("although clients arrive"))
+    })?;
     cluster.await_shares(&["ha1", "ha2"])
 }
 
@@ -519,11 +509,7 @@ fn they_continue_through_a_pause_of_the_network_but_not_through_a_power_off(
     let cluster = Cluster::<Programs>::start(sandbox, 2, "")?;
     let ha1 = cluster.lab.node("ha1")?;
     let ha2 = cluster.lab.node("ha2")?;
-    let await_takeover = || {
-        cluster
-            .lab
-            .wait_for("the takeover", WAIT_TIMEOUT, || has_vip(ha2.machine()))
-    };
+    let await_takeover = || cluster.wait_for("the takeover", || has_vip(ha2.machine()));
     let open = cluster.connect("client", 1)?;
     for loses_carrier in [false, true] {
         let on_backup = cluster.connect("ha2", 1)?;

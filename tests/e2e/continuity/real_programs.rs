@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 
+use crate::support::cluster::{self, CHINTHE, VIP, WAIT_TIMEOUT, holder};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
-use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT, holder};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -203,7 +203,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     install(CHINTHE)?;
-    let builder = scene::with_file(sandbox, CONFIG).program(INSTALLED);
+    let builder = cluster::with_file(sandbox, CONFIG).program(INSTALLED);
     let lab = &builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let arp_monitor = lab.arp_monitor(VIP)?;
@@ -226,7 +226,7 @@ fn connections_of_nginx_at_a_local_port_continue(sandbox: Sandbox) -> Outcome {
     };
     lab.nodes().iter().try_for_each(Node::start)?;
     lab.wait_for("both nodes", WAIT_TIMEOUT, || {
-        lab.nodes().iter().all(scene::is_ready)
+        lab.nodes().iter().all(cluster::is_ready)
     })?;
     await_holder("ha1")?;
     let tell_and_await = |words: &[&str], name| -> Outcome {
@@ -266,7 +266,7 @@ fn a_subscriber_of_mosquitto_gets_the_messages_after_a_failback_with_imported_fi
         (format!("{name}.conf"), text)
     });
     let imported = chinthe_import::import(&files, &[], "")?;
-    let builder = scene::with_file(sandbox, imported.toml);
+    let builder = cluster::with_file(sandbox, imported.toml);
     let lab = builder.without_daemons().start()?;
     for node in lab.nodes() {
         let file = node.machine().run_directory().join("mosquitto.conf");

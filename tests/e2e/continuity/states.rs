@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Machine, Node, Sandbox, holds_within};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT, has_address, holder};
 use crate::support::echo::{ask_within, listen_on, serve_number, serve_udp};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
@@ -19,7 +20,6 @@ use crate::support::nftables::await_rest;
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::reload::{change, file};
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, has_address, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(with_one_holder_each_state_treats_clients_as_specified).rewrites_packets(),
@@ -117,7 +117,7 @@ struct OwnSubnets;
 
 impl Cluster<OwnSubnets> {
     fn start(sandbox: Sandbox) -> Result<Self> {
-        let builder = scene::with_file(sandbox, CONFIG);
+        let builder = cluster::with_file(sandbox, CONFIG);
         let lab = builder.without_daemons().start()?;
         let client = lab.machine("client")?;
         run(
@@ -207,9 +207,7 @@ impl Cluster<OwnSubnets> {
                 && holder(node).as_deref() == Some(name)
                 && !self.has_closed_ports()
         };
-        Ok(self
-            .lab
-            .wait_for("a single node with the VIP", WAIT_TIMEOUT, is_alone)?)
+        Ok(self.wait_for("a single node with the VIP", is_alone)?)
     }
 
     /// Whether ha1 has the rules of a hidden VIP. They follow the state by a moment.
@@ -464,7 +462,7 @@ fn with_one_holder_each_state_treats_clients_as_specified(sandbox: Sandbox) -> O
     let mut open = cluster.open()?;
 
     ha1.machine().unplug()?;
-    cluster.lab.wait_for("the pause", WAIT_TIMEOUT, || {
+    cluster.wait_for("the pause", || {
         holder(ha1).as_deref() != Some("ha1") && cluster.has_closed_ports()
     })?;
     cluster.assert_own_clients(

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Node, Sandbox, holds_within};
 
 use crate::support::active_cluster::ECHO_PORT;
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::racks::on_hub;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_get_a_reset_behind_a_stateful_firewall),
@@ -99,9 +99,7 @@ fn power_off(sandbox: Sandbox, options: &str, dead: usize) -> Outcome {
 
     let died_at = Instant::now();
     cluster.ha(dead).power_off()?;
-    cluster
-        .lab
-        .wait_for("the resets", WAIT_TIMEOUT, || count_ended() >= on_dead_node)?;
+    cluster.wait_for("the resets", || count_ended() >= on_dead_node)?;
     println!("{on_dead_node} resets after {:.1?}", died_at.elapsed());
     // The holder repeats its segments for two more seconds.
     assert!(!holds_within(Duration::from_secs(3), || count_ended() > on_dead_node));

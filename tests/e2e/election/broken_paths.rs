@@ -21,11 +21,11 @@ use chinthe_lab::{Client, Lab, Machine, Node, holds_within};
 use rustix::net::netlink::NETFILTER;
 use rustix::net::{AddressFamily, SendFlags, SocketType, send, socket};
 
+use crate::support::cluster;
 use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::random_numbers::Random;
-use crate::support::scene;
 
 const NOTICE_LIMIT: Duration = Duration::from_secs(5);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(10);
@@ -91,7 +91,7 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Out
         random.pick(&FAULTS[..FAULTS.len() - usize::from(!has_table)]);
     let place = random.pick(places);
     let machines: Vec<&Machine> = match place {
-        Place::Holder => vec![lab.machine(&scene::holder(&lab.nodes()[0]).ok_or("no holder")?)?],
+        Place::Holder => vec![lab.machine(&cluster::holder(&lab.nodes()[0]).ok_or("no holder")?)?],
         Place::AllNodes => lab.nodes().iter().map(Node::machine).collect(),
         Place::Backends => lab
             .machines()

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Client, Lab, LabError, Sandbox};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_does_not_reach_the_clients_network_hands_over_within_3_s).heavy(),
@@ -24,7 +24,9 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
     let text = DEFAULT_CONFIG
         .with("vip.0.address", VIP.to_string())
         .with("vip.0.interface", INTERFACE);
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let client = lab.machine("client")?;
     client.cut_off(true)?;
     client.add_address(Ipv4Addr::new(10, 9, 0, 50), 24)?;
@@ -33,7 +35,7 @@ pub(crate) fn start(sandbox: Sandbox) -> Result<(Client, Lab), LabError> {
             .add_second_network(INTERFACE, Ipv4Addr::new(10, 9, 0, host))?;
         node.start()?;
     }
-    let client = lab.client(scene::requests_to((VIP, 80)))?;
+    let client = lab.client(cluster::requests_to((VIP, 80)))?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
         lab.nodes()
             .iter()
@@ -95,7 +97,7 @@ fn the_vip_stays_where_it_is_when_no_node_reaches_another_machine_there(
     let transitions = || {
         lab.nodes()
             .iter()
-            .map(scene::transitions)
+            .map(cluster::transitions)
             .sum::<Result<f64, LabError>>()
     };
     let before = transitions()?;

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 
 use chinthe_lab::{Machine, Node, Sandbox};
 
+use crate::support::cluster::{self, WAIT_TIMEOUT, sum};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(datagrams_that_wait_for_arp_cost_no_majority),
@@ -27,7 +27,7 @@ fn datagrams_that_wait_for_neighbour_discovery_cost_no_majority(sandbox: Sandbox
 }
 
 fn lose_two_of_five_voters(sandbox: Sandbox, address_of: fn(&Machine) -> IpAddr) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(5)
         .without_daemons()
         .start()?;

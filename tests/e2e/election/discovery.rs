@@ -6,10 +6,10 @@ use std::net::Ipv4Addr;
 
 use chinthe_lab::Sandbox;
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_none;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, members};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -24,21 +24,21 @@ fn nodes_without_seeds_find_each_other_by_multicast(sandbox: Sandbox) -> Outcome
         "[cluster]\nname = 'myweb'\nseeds = []\n{}",
         &DEFAULT_CONFIG[DEFAULT_CONFIG.find("[[vip]]").ok_or("no VIP")?..]
     );
-    let scene = Cluster::of(scene::with_file(sandbox, text).nodes(3))?;
-    await_none(&scene.lab, &["ha1", "ha2", "ha3"])?;
-    let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha3", |_| ha1.kill9_daemon())?;
-    scene.assert_one_answerer();
+    let cluster = Cluster::of(cluster::with_file(sandbox, text).nodes(3))?;
+    await_none(&cluster.lab, &["ha1", "ha2", "ha3"])?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.moves_to("ha3", |_| ha1.kill9_daemon())?;
+    cluster.assert_one_answerer();
     // A VIP that is left on the host must not keep the node from finding its own address.
     ha1.machine().add_address(VIP, 32)?;
     ha1.start()?;
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }
 
 fn nodes_without_seeds_meet_if_the_vip_is_outside_their_subnet(sandbox: Sandbox) -> Outcome {
     let text = "[cluster]\nname = 'myweb'\nseeds = []\n\
                 [[vip]]\nname = 'vi_1'\naddress = '198.51.100.10/24'\ninterface = 'eth1'";
-    let lab = scene::with_file(sandbox, text).start()?;
+    let lab = cluster::with_file(sandbox, text).start()?;
     Ok(lab.wait_for("the nodes to meet", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(|node| members(node).len() == 2)
     })?)
@@ -56,7 +56,9 @@ fn nodes_with_many_vips_meet_and_send_no_packet_above_1200_bytes(sandbox: Sandbo
             "priority = {{ ha1 = 101 }}\nadvertisement_interval = '500ms'"
         )?;
     }
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let mut sniffer = Sniffer::at(lab.machine("ha2")?)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     await_none(&lab, &["ha1", "ha2"])?;
@@ -78,7 +80,9 @@ fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
         "[cluster]\nname = 'myweb'\nseeds = ['ha1', 'ha2']\n{}",
         &DEFAULT_CONFIG[DEFAULT_CONFIG.find("[[vip]]").ok_or("no VIP")?..]
     );
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let hosts = |node: &chinthe_lab::Node| node.machine().run_directory().join("hosts");
     for (host, node) in (1..).zip(lab.nodes()) {
         node.machine()
@@ -95,7 +99,7 @@ fn nodes_meet_if_their_own_names_are_loopback_and_the_others_resolve_late(
         node.start()?;
     }
     lab.wait_for("both nodes to run", WAIT_TIMEOUT, || {
-        lab.nodes().iter().all(scene::is_ready)
+        lab.nodes().iter().all(cluster::is_ready)
     })?;
     for (other, node) in [2, 1].into_iter().zip(lab.nodes()) {
         fs::write(

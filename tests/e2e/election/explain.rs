@@ -4,9 +4,9 @@ use std::error::Error;
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_knows_the_reasons_of_all_nodes).long(),
@@ -29,17 +29,17 @@ fn await_reason(lab: &Lab, node: &Node, words: &[&str]) -> Outcome {
 }
 
 fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     for node in [ha1, ha2] {
         await_reason(
-            &scene.lab,
+            &cluster.lab,
             node,
             &["ha1", "holder", "103 = 101 + 2 (myweb)"],
         )?;
         await_reason(
-            &scene.lab,
+            &cluster.lab,
             node,
             &[
                 "ha2",
@@ -52,35 +52,33 @@ fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
     ha1.command().args(["drain", "--node", "ha1"]).succeed()?;
     for node in [ha1, ha2] {
         await_reason(
-            &scene.lab,
+            &cluster.lab,
             node,
             &["ha1", "no candidate", "an operator drains it"],
         )?;
     }
     ha1.command().args(["ready", "--node", "ha1"]).succeed()?;
-    scene.await_home()?;
+    cluster.await_home()?;
     ha1.machine().unplug()?;
-    await_reason(&scene.lab, ha2, &["ha1", "no candidate", "dead since 20"])?;
+    await_reason(&cluster.lab, ha2, &["ha1", "no candidate", "dead since 20"])?;
     await_reason(
-        &scene.lab,
+        &cluster.lab,
         ha1,
         &["ha1", "no candidate", "`eth1` is missing, is down"],
     )
 }
 
 fn the_second_node_of_the_explanation_takes_over(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3))?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(3))?;
+    let ha2 = cluster.node("ha2")?;
     ha2.command().args(["move", "vi_1", "ha3"]).succeed()?;
     let has_order = |text: String| {
         let rows = text.lines().filter(|line| line.starts_with("ha"));
         rows.map(|row| &row[..3]).eq(["ha3", "ha1", "ha2"])
     };
-    scene
-        .lab
-        .wait_for("the holder to come first", WAIT_TIMEOUT, || {
-            explain(ha2).is_ok_and(has_order)
-        })?;
-    scene.node("ha3")?.power_off()?;
-    Ok(scene.await_holder("ha1", WAIT_TIMEOUT)?)
+    cluster.wait_for("the holder to come first", || {
+        explain(ha2).is_ok_and(has_order)
+    })?;
+    cluster.node("ha3")?.power_off()?;
+    Ok(cluster.await_holder("ha1", WAIT_TIMEOUT)?)
 }

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use chinthe_lab::{Lab, LabError, Sandbox};
 
-use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{
+use crate::support::cluster::{
     self, BELOW_HANG_TIMEOUT, Cluster, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT, has_vip, sum,
 };
+use crate::support::harness::{Outcome, Test, test_fn};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_daemon_that_is_asked_to_stop_hands_the_vip_over),
@@ -22,111 +22,111 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn start(sandbox: Sandbox) -> Result<Cluster, LabError> {
-    Cluster::of(scene::default_cluster(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
+    Cluster::of(cluster::default_cluster(sandbox).hang_timeout(LONG_HANG_TIMEOUT))
 }
 
 /// Restores ha1 and waits until it holds the VIP. Only requests that were in flight may fail.
 fn comes_home(
-    mut scene: Cluster,
+    mut cluster: Cluster,
     bring_back: impl FnOnce(&Lab) -> Result<(), LabError>,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let began = Instant::now();
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", bring_back)?;
-    scene.await_home()?;
-    scene.parts.client.finish();
-    scene.assert_only_in_flight_failed(began);
-    scene.assert_one_answerer();
-    scene.await_drained()?;
-    assert!(!has_vip(scene.lab.machine("ha2")?));
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha1", bring_back)?;
+    cluster.await_home()?;
+    cluster.parts.client.finish();
+    cluster.assert_only_in_flight_failed(began);
+    cluster.assert_one_answerer();
+    cluster.await_drained()?;
+    assert!(!has_vip(cluster.lab.machine("ha2")?));
     Ok(())
 }
 
 fn a_daemon_that_is_asked_to_stop_hands_the_vip_over(sandbox: Sandbox) -> Outcome {
-    let mut scene = start(sandbox)?;
-    let (began, _) = scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    let mut cluster = start(sandbox)?;
+    let (began, _) = cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.node("ha1")?.terminate()
     })?;
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     assert!(!has_vip(ha1.machine()));
     let resigned = sum(
-        scene.node("ha2")?,
+        cluster.node("ha2")?,
         "chinthe_vip_transitions_total",
         &["to=\"active\"", "cause=\"resignation\""],
     )?;
     assert!(resigned > 0.0, "its word is what moved the VIP");
-    scene.parts.client.finish();
-    scene.assert_only_in_flight_failed(began);
-    scene.parts.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
-    comes_home(scene, |lab| lab.node("ha1")?.start())
+    cluster.parts.client.finish();
+    cluster.assert_only_in_flight_failed(began);
+    cluster.parts.client = cluster
+        .lab
+        .client(cluster::requests_to(chinthe_lab::TARGET))?;
+    comes_home(cluster, |lab| lab.node("ha1")?.start())
 }
 
 fn a_killed_daemon_loses_the_vip_at_once(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    let cluster = start(sandbox)?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.node("ha1")?.kill9_daemon()
     })?;
-    scene::assert_released(&scene.lab, scene.lab.machine("ha1")?)?;
-    comes_home(scene, |lab| lab.node("ha1")?.start())
+    cluster::assert_released(&cluster.lab, cluster.lab.machine("ha1")?)?;
+    comes_home(cluster, |lab| lab.node("ha1")?.start())
 }
 
 fn a_pulled_cable_moves_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    let cluster = start(sandbox)?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.machine("ha1")?.unplug()
     })?;
-    let ha1 = scene.lab.machine("ha1")?;
-    scene
-        .lab
-        .wait_for("the cut-off node to let go", WAIT_TIMEOUT, || !has_vip(ha1))?;
-    comes_home(scene, |lab| lab.machine("ha1")?.plug())
+    let ha1 = cluster.lab.machine("ha1")?;
+    cluster.wait_for("the cut-off node to let go", || !has_vip(ha1))?;
+    comes_home(cluster, |lab| lab.machine("ha1")?.plug())
 }
 
 fn old_packets_after_a_reconnected_cable_move_nothing(sandbox: Sandbox) -> Outcome {
-    let text = scene::file(&["192.168.56.21", "192.168.56.22"], "100ms", "");
-    let builder = scene::with_file(sandbox, text);
-    let mut scene = Cluster::of(builder.hang_timeout(LONG_HANG_TIMEOUT))?;
+    let text = cluster::file(&["192.168.56.21", "192.168.56.22"], "100ms", "");
+    let builder = cluster::with_file(sandbox, text);
+    let mut cluster = Cluster::of(builder.hang_timeout(LONG_HANG_TIMEOUT))?;
     for _ in 0..3 {
-        scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+        cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
             lab.machine("ha1")?.unplug()
         })?;
-        let ha1 = scene.lab.machine("ha1")?;
-        scene
-            .lab
-            .wait_for("the cut-off node to let go", WAIT_TIMEOUT, || !has_vip(ha1))?;
+        let ha1 = cluster.lab.machine("ha1")?;
+        cluster.wait_for("the cut-off node to let go", || !has_vip(ha1))?;
         let taken = || {
             sum(
-                scene.node("ha2")?,
+                cluster.node("ha2")?,
                 "chinthe_vip_transitions_total",
                 &["to=\"active\""],
             )
         };
         let before = taken()?;
         let began = Instant::now();
-        scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.machine("ha1")?.plug())?;
-        scene.await_home()?;
+        cluster.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.machine("ha1")?.plug())?;
+        cluster.await_home()?;
         // The kernel of ha1 now sends old advertisements, from before ha1 noticed the missing
         // cable.
         assert!(taken()? <= before, "ha2 let go of it, and took it back");
-        scene.parts.client.finish();
-        scene.assert_only_in_flight_failed(began);
-        scene.parts.client = scene.lab.client(scene::requests_to(chinthe_lab::TARGET))?;
-        scene.await_home()?;
+        cluster.parts.client.finish();
+        cluster.assert_only_in_flight_failed(began);
+        cluster.parts.client = cluster
+            .lab
+            .client(cluster::requests_to(chinthe_lab::TARGET))?;
+        cluster.await_home()?;
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_machine_without_power_loses_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    let cluster = start(sandbox)?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.node("ha1")?.power_off()
     })?;
-    comes_home(scene, |lab| lab.node("ha1")?.power_on())
+    comes_home(cluster, |lab| lab.node("ha1")?.power_on())
 }
 
 fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
+    let cluster = start(sandbox)?;
     let both = |lab: &Lab, refuse: bool| {
         let ha1 = lab.machine("ha1")?;
         for web in ["web1", "web2"] {
@@ -139,48 +139,46 @@ fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Ou
         }
         Ok(())
     };
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| both(lab, true))?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| both(lab, true))?;
     assert_eq!(
-        scene.node("ha1")?.status()?["vips"][0]["effective_priority"],
+        cluster.node("ha1")?.status()?["vips"][0]["effective_priority"],
         101
     );
-    comes_home(scene, |lab| both(lab, false))
+    comes_home(cluster, |lab| both(lab, false))
 }
 
 fn a_holder_that_loses_its_backends_silently_hands_over(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    let cluster = start(sandbox)?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.cut("ha1", "web1")?;
         lab.cut("ha1", "web2")
     })?;
-    comes_home(scene, |lab| {
+    comes_home(cluster, |lab| {
         lab.heal("ha1", "web1")?;
         lab.heal("ha1", "web2")
     })
 }
 
 fn the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::with_short_hang_timeout(sandbox))?;
-    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
-    assert!(has_vip(scene.lab.machine("ha1")?), "its lease runs on");
-    comes_home(scene, |lab| lab.node("ha1")?.start())
+    let cluster = Cluster::of(cluster::with_short_hang_timeout(sandbox))?;
+    cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
+    assert!(has_vip(cluster.lab.machine("ha1")?), "its lease runs on");
+    comes_home(cluster, |lab| lab.node("ha1")?.start())
 }
 
 fn a_removed_interface_moves_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |_| {
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |_| {
         ha1.machine().remove_interface()
     })?;
     assert_eq!(ha1.get("/livez")?, "ok\n", "the daemon lives on");
-    scene
-        .lab
-        .wait_for("ha1 to say that it can't hold it", WAIT_TIMEOUT, || {
-            ha1.status()
-                .is_ok_and(|status| status["vips"][0]["state"] == "initialize")
-        })?;
+    cluster.wait_for("ha1 to say that it can't hold it", || {
+        ha1.status()
+            .is_ok_and(|status| status["vips"][0]["state"] == "initialize")
+    })?;
     ha1.terminate()?;
     assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, sum};
 use crate::support::harness::{Outcome, Test, endurance, test_fn};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, sum};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(a_holder_at_full_load_misses_no_advertisement)
     .within(Duration::from_secs(900))
@@ -24,7 +24,7 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     let service = "\n[[service]]\nname = \"flood\"\nlisten = [\"0.0.0.0:81\"]\n\
                    [[service.backend]]\nname = \"web1\"\naddress = \"192.168.56.11:81\"\n";
     let config = ConfigSource::Text(format!("{DEFAULT_CONFIG}{service}"));
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .config(config)
         .without_daemons()
         .start()?;
@@ -33,11 +33,11 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     for node in lab.nodes() {
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
-    let before = transitions(&scene)?;
+    let cluster = Cluster::watch(lab)?;
+    let before = transitions(&cluster)?;
 
     let received = Arc::new(AtomicU64::new(0));
-    let space = scene.lab.machine("client")?.namespace();
+    let space = cluster.lab.machine("client")?.namespace();
     let sinks: Vec<_> = (0..STREAMS)
         .map(|_| {
             let stream = space.within(|| TcpStream::connect((VIP, PORT)))?;
@@ -58,15 +58,19 @@ fn a_holder_at_full_load_misses_no_advertisement(sandbox: Sandbox) -> Outcome {
     let received = received.load(Ordering::SeqCst);
     eprintln!("{received} bytes in {seconds} s");
     assert!(received > 0, "the flood went through");
-    assert_eq!(transitions(&scene)?, before, "a VIP moved, or was about to");
-    scene.assert_one_answerer();
+    assert_eq!(
+        transitions(&cluster)?,
+        before,
+        "a VIP moved, or was about to"
+    );
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 /// The number of transitions of the VIP on each node.
-fn transitions(scene: &Cluster) -> Result<Vec<f64>, Box<dyn std::error::Error>> {
+fn transitions(cluster: &Cluster) -> Result<Vec<f64>, Box<dyn std::error::Error>> {
     let of = |node| Ok(sum(node, "chinthe_vip_transitions_total", &[])?);
-    scene.lab.nodes().iter().map(of).collect()
+    cluster.lab.nodes().iter().map(of).collect()
 }
 
 /// Sends data to each client of web1 without end.

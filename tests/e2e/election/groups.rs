@@ -4,10 +4,10 @@ use std::net::Ipv4Addr;
 
 use chinthe_lab::Sandbox;
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, has_address};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     two_vips_on_two_interfaces_move_together_for_every_reason
@@ -21,35 +21,35 @@ fn two_vips_on_two_interfaces_move_together_for_every_reason(sandbox: Sandbox) -
         "name = 'vi_2'\naddress = '{INNER}'\ninterface = 'eth2'\npriority = {{ ha2 = 200 }}"
     );
     let text = format!("{DEFAULT_CONFIG}[[vip]]\n{second}").with_options("vip.*", "group = 'web'");
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     for (host, node) in (1..).zip(lab.nodes()) {
         node.machine()
             .add_second_network("eth2", Ipv4Addr::new(10, 7, 0, host))?;
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     let both_on = |name| {
-        scene.await_holder(name, WAIT_TIMEOUT)?;
-        let machine = scene.lab.machine(name)?;
-        scene
-            .lab
-            .wait_for("the second VIP to follow", WAIT_TIMEOUT, || {
-                has_address(machine, INNER.into())
-            })
+        cluster.await_holder(name, WAIT_TIMEOUT)?;
+        let machine = cluster.lab.machine(name)?;
+        cluster.wait_for("the second VIP to follow", || {
+            has_address(machine, INNER.into())
+        })
     };
     both_on("ha1")?;
 
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     for (has_carrier, holder) in [(false, "ha2"), (true, "ha1")] {
-        scene.moves_to(holder, |_| ha1.machine().set_carrier("eth2", has_carrier))?;
+        cluster.moves_to(holder, |_| ha1.machine().set_carrier("eth2", has_carrier))?;
         both_on(holder)?;
     }
     for (target, holder) in [("ha2", "ha2"), ("--home", "ha1")] {
         ha1.command().args(["move", "vi_2", target]).succeed()?;
         both_on(holder)?;
     }
-    scene.moves_to("ha2", |_| ha1.power_off())?;
+    cluster.moves_to("ha2", |_| ha1.power_off())?;
     both_on("ha2")?;
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Node, Sandbox, TARGET};
 
+use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::reload::tell;
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot).long(),
@@ -26,9 +26,9 @@ fn say(node: &Node, words: &[&str]) -> Result<(Option<i32>, String), Box<dyn Err
 }
 
 fn a_move_only_loses_requests_in_flight_and_can_be_ended(sandbox: Sandbox) -> Outcome {
-    let mut scene = scene::start(sandbox)?;
-    let (began, _) = scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    let ha1 = scene.node("ha1")?;
+    let mut cluster = cluster::start(sandbox)?;
+    let (began, _) = cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    let ha1 = cluster.node("ha1")?;
     assert!(
         ha1.log_text()
             .contains("from=\"active\" to=\"backup\" cause=\"moved\""),
@@ -40,20 +40,20 @@ fn a_move_only_loses_requests_in_flight_and_can_be_ended(sandbox: Sandbox) -> Ou
         words.contains("\"target\":{\"vip\":\"vi_1\"},\"holder\":\"ha2\""),
         "{words}"
     );
-    scene.parts.client.finish();
-    scene.assert_only_in_flight_failed(began);
-    scene.parts.client = scene.lab.client(scene::requests_to(TARGET))?;
-    let (began, _) = scene.moves_to("ha1", |lab| tell(lab, &["move", "vi_1", "--home"]))?;
-    scene.parts.client.finish();
-    scene.assert_only_in_flight_failed(began);
-    scene.assert_one_answerer();
+    cluster.parts.client.finish();
+    cluster.assert_only_in_flight_failed(began);
+    cluster.parts.client = cluster.lab.client(cluster::requests_to(TARGET))?;
+    let (began, _) = cluster.moves_to("ha1", |lab| tell(lab, &["move", "vi_1", "--home"]))?;
+    cluster.parts.client.finish();
+    cluster.assert_only_in_flight_failed(began);
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3))?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(3))?;
     // The commands run on a node that is neither the old nor the new holder.
-    let ha3 = scene.node("ha3")?;
+    let ha3 = cluster.node("ha3")?;
     assert_eq!(
         say(ha3, &["drain", "--node", "ha3"])?,
         (
@@ -74,7 +74,7 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
             "{words:?}: {printed}"
         );
         assert!(
-            scene::has_address(scene.lab.machine(holder)?, (*TARGET.ip()).into()),
+            cluster::has_address(cluster.lab.machine(holder)?, (*TARGET.ip()).into()),
             "{words:?}"
         );
     }
@@ -117,7 +117,7 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
         status == Some(1) && printed.contains("would not be served without `ha2`"),
         "{printed}"
     );
-    assert_eq!(scene::holder(ha3).as_deref(), Some("ha2"));
+    assert_eq!(cluster::holder(ha3).as_deref(), Some("ha2"));
     let (status, printed) = say(ha3, &["drain", "--node", "ha2", "--force"])?;
     assert!(
         status == Some(0) && printed.contains("note: no node holds `vi_1`"),
@@ -127,66 +127,62 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
 }
 
 fn a_move_ends_after_its_time_or_if_the_node_cannot_hold_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", |lab| {
+    let cluster = cluster::start(sandbox)?;
+    cluster.moves_to("ha2", |lab| {
         tell(lab, &["move", "vi_1", "ha2", "--for", "15s"])
     })?;
     let pinned = Instant::now();
-    scene.moves_to("ha1", |lab| tell(lab, &["drain", "--node", "ha2"]))?;
-    scene.moves_to("ha2", |lab| tell(lab, &["ready", "--node", "ha2"]))?;
+    cluster.moves_to("ha1", |lab| tell(lab, &["drain", "--node", "ha2"]))?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["ready", "--node", "ha2"]))?;
     // After the override has expired, the better node holds the VIP again.
-    scene.await_holder("ha1", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
     assert!(
         pinned.elapsed() > Duration::from_secs(10),
         "it ended too soon"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn repeated_hand_backs_are_delayed_but_not_after_a_clean_restart(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
     for _ in 0..3 {
-        scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-        scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-        scene.await_home()?;
+        cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+        cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+        cluster.await_home()?;
     }
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.node("ha1")?.start()?;
-    scene
-        .lab
-        .wait_for("ha2 to say that it waits", WAIT_TIMEOUT, || {
-            ha2.status().is_ok_and(|status| {
-                status["vips"][0]["failback_delay_seconds"]["ha1"].as_u64() > Some(0)
-            }) && ha2
-                .metric("chinthe_vip_damped_members{vip=\"vi_1\"}")
-                .is_ok_and(|value| value == Some(1.0))
-        })?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.node("ha1")?.start()?;
+    cluster.wait_for("ha2 to say that it waits", || {
+        ha2.status().is_ok_and(|status| {
+            status["vips"][0]["failback_delay_seconds"]["ha1"].as_u64() > Some(0)
+        }) && ha2
+            .metric("chinthe_vip_damped_members{vip=\"vi_1\"}")
+            .is_ok_and(|value| value == Some(1.0))
+    })?;
     let candidate = |status: &serde_json::Value| status["vips"][0]["candidates"][0].clone();
-    scene
-        .lab
-        .wait_for("ha1 to be the better candidate", WAIT_TIMEOUT, || {
-            ha2.status().is_ok_and(|status| {
-                let first = candidate(&status);
-                first["node"] == "ha1"
-                    && first["effective_priority"] == 103
-                    && first["eligible"] == true
-            })
-        })?;
-    assert_eq!(scene::holder(ha2).as_deref(), Some("ha2"));
+    cluster.wait_for("ha1 to be the better candidate", || {
+        ha2.status().is_ok_and(|status| {
+            let first = candidate(&status);
+            first["node"] == "ha1"
+                && first["effective_priority"] == 103
+                && first["eligible"] == true
+        })
+    })?;
+    assert_eq!(cluster::holder(ha2).as_deref(), Some("ha2"));
     // A clean restart doesn't count as a repeated failure.
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     ha1.terminate()?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.assert_one_answerer();
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_wrong_name_in_a_move_changes_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     for (words, part) in [
         (
             &["move", "vi_2", "ha2"][..],
@@ -206,6 +202,6 @@ fn a_wrong_name_in_a_move_changes_nothing(sandbox: Sandbox) -> Outcome {
         );
     }
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
-    scene.await_home()?;
+    cluster.await_home()?;
     Ok(())
 }

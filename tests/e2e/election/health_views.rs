@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, LabError, Node, Sandbox, TARGET};
 
-use crate::support::edit::{Edit, toml};
-use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{
+use crate::support::cluster::{
     self, Cluster, SEED, VIP, WAIT_TIMEOUT, backend, file, holder, members, sum,
 };
+use crate::support::edit::{Edit, toml};
+use crate::support::harness::{Outcome, Test, test_fn};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_keeps_the_vip_until_it_has_lost_its_last_backend),
@@ -25,17 +25,17 @@ const INTERVAL_TEXT: &str = "500ms";
 fn start(sandbox: Sandbox, nodes: usize, first: &str) -> Result<Cluster, LabError> {
     let priority = toml(&format!("{{ {first} = 110 }}"));
     let text = file(&[SEED], INTERVAL_TEXT, "").with("vip.0.priority", priority);
-    let lab = scene::with_file(sandbox, text).nodes(nodes).start()?;
+    let lab = cluster::with_file(sandbox, text).nodes(nodes).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
-    let client = lab.client(scene::requests_to(TARGET))?;
-    let scene = Cluster::observed(client, arp_monitor, lab);
-    scene.await_holder(first, WAIT_TIMEOUT)?;
-    for node in scene.lab.nodes() {
+    let client = lab.client(cluster::requests_to(TARGET))?;
+    let cluster = Cluster::observed(client, arp_monitor, lab);
+    cluster.await_holder(first, WAIT_TIMEOUT)?;
+    for node in cluster.lab.nodes() {
         for web in ["web1", "web2"] {
-            await_views(&scene.lab, node, web, |view| view == "up", nodes)?;
+            await_views(&cluster.lab, node, web, |view| view == "up", nodes)?;
         }
     }
-    Ok(scene)
+    Ok(cluster)
 }
 
 /// The health views of a backend in the status of `node`.
@@ -72,35 +72,26 @@ fn priority(node: &Node) -> Result<i64, LabError> {
 }
 
 fn a_holder_keeps_the_vip_until_it_has_lost_its_last_backend(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 3, "ha3")?;
-    let ha3 = scene.node("ha3")?;
+    let cluster = start(sandbox, 3, "ha3")?;
+    let ha3 = cluster.node("ha3")?;
     assert_eq!(priority(ha3)?, 112);
-    scene.lab.cut("ha3", "web2")?;
-    scene
-        .lab
-        .wait_for("ha3 to find web2 down", WAIT_TIMEOUT, || {
-            backend(ha3, "web2").is_ok_and(|backend| backend["health"] == "down")
-        })?;
+    cluster.lab.cut("ha3", "web2")?;
+    cluster.wait_for("ha3 to find web2 down", || {
+        backend(ha3, "web2").is_ok_and(|backend| backend["health"] == "down")
+    })?;
     let found = Instant::now();
-    for node in scene.lab.nodes() {
+    for node in cluster.lab.nodes() {
         let name = node.name();
-        scene.lab.wait_for(
-            &format!("{name} to show that ha3 sees web2 down"),
-            WAIT_TIMEOUT,
-            || {
-                views(node, "web2")
-                    .get("ha3")
-                    .is_some_and(|view| view == "down")
-            },
-        )?;
+        cluster.wait_for(&format!("{name} to show that ha3 sees web2 down"), || {
+            views(node, "web2")
+                .get("ha3")
+                .is_some_and(|view| view == "down")
+        })?;
         let series = "chinthe_backend_views{service=\"myweb\",backend=\"web2\",verdict=\"down\"}";
         let labels = ["service=\"myweb\"", "backend=\"web2\"", "verdict=\"down\""];
-        scene
-            .lab
-            .wait_for(&format!("{series} on {name}"), WAIT_TIMEOUT, || {
-                sum(node, "chinthe_backend_views", &labels)
-                    .is_ok_and(|count| (count - 1.0).abs() < 0.1)
-            })?;
+        cluster.wait_for(&format!("{series} on {name}"), || {
+            sum(node, "chinthe_backend_views", &labels).is_ok_and(|count| (count - 1.0).abs() < 0.1)
+        })?;
         let backend = backend(node, "web2")?;
         assert_eq!(backend["agreed"], "up", "{name}: {backend}");
         let own = if name == "ha3" { "down" } else { "up" };
@@ -116,20 +107,18 @@ fn a_holder_keeps_the_vip_until_it_has_lost_its_last_backend(sandbox: Sandbox) -
     eprintln!("all nodes showed ha3's view after {:?}", found.elapsed());
 
     let settled = Instant::now();
-    scene.lab.wait_for("ten intervals", WAIT_TIMEOUT, || {
+    cluster.wait_for("ten intervals", || {
         assert_eq!(holder(ha3).as_deref(), Some("ha3"));
         settled.elapsed() > 10 * INTERVAL
     })?;
     assert_eq!(priority(ha3)?, 112);
 
     // The fault outweighs the priority, which is still the highest.
-    scene.lab.cut("ha3", "web1")?;
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
-    scene
-        .lab
-        .wait_for("the cause in the log", WAIT_TIMEOUT, || {
-            ha3.log_text().contains("cause=\"no_backend\"")
-        })?;
+    cluster.lab.cut("ha3", "web1")?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.wait_for("the cause in the log", || {
+        ha3.log_text().contains("cause=\"no_backend\"")
+    })?;
     assert_eq!(priority(ha3)?, 110);
     let taken = sum(ha3, "chinthe_vip_transitions_total", &["to=\"active\""])?;
     assert!(
@@ -137,19 +126,19 @@ fn a_holder_keeps_the_vip_until_it_has_lost_its_last_backend(sandbox: Sandbox) -
         "it took the VIP once, at the start: {taken}"
     );
 
-    scene.lab.heal("ha3", "web2")?;
-    scene.await_holder("ha3", WAIT_TIMEOUT)?;
+    cluster.lab.heal("ha3", "web2")?;
+    cluster.await_holder("ha3", WAIT_TIMEOUT)?;
     assert_eq!(priority(ha3)?, 112);
-    for node in scene.lab.nodes() {
-        await_views(&scene.lab, node, "web2", |view| view == "up", 3)?;
+    for node in cluster.lab.nodes() {
+        await_views(&cluster.lab, node, "web2", |view| view == "up", 3)?;
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 3, "ha3")?;
-    let nodes = scene.lab.nodes();
+    let cluster = start(sandbox, 3, "ha3")?;
+    let nodes = cluster.lab.nodes();
     let priorities = || nodes.iter().map(priority).collect::<Result<Vec<_>, _>>();
     let before = priorities()?;
     assert_eq!(before, [102, 102, 112]);
@@ -163,16 +152,15 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
     for cut in [true, false] {
         for node in nodes {
             if cut {
-                scene.lab.cut(node.name(), "web2")?;
+                cluster.lab.cut(node.name(), "web2")?;
             } else {
-                scene.lab.heal(node.name(), "web2")?;
+                cluster.lab.heal(node.name(), "web2")?;
             }
         }
         let view = if cut { "down" } else { "up" };
         let mut settled = None;
-        scene.lab.wait_for(
+        cluster.wait_for(
             &format!("all nodes to see web2 {view}, and some intervals more"),
-            WAIT_TIMEOUT,
             || {
                 let now = priorities().unwrap_or_default();
                 assert_eq!(now, before);
@@ -193,39 +181,34 @@ fn a_backend_that_no_node_reaches_changes_no_priority(sandbox: Sandbox) -> Outco
         (transitions()? - moved).abs() < 0.1,
         "the VIP has stayed where it was"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn health_views_of_dead_members_are_ignored(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, 3, "ha1")?;
+    let cluster = start(sandbox, 3, "ha1")?;
     for name in ["ha2", "ha3"] {
-        scene.node(name)?.power_off()?;
+        cluster.node(name)?.power_off()?;
     }
-    let rest = &scene.lab.nodes()[..1];
+    let rest = &cluster.lab.nodes()[..1];
     for node in rest {
-        scene.lab.wait_for(
-            &format!("{} to miss two", node.name()),
-            WAIT_TIMEOUT,
-            || {
-                members(node)
-                    .values()
-                    .filter(|state| *state == "dead")
-                    .count()
-                    == 2
-            },
-        )?;
+        cluster.wait_for(&format!("{} to miss two", node.name()), || {
+            members(node)
+                .values()
+                .filter(|state| *state == "dead")
+                .count()
+                == 2
+        })?;
     }
     for node in rest {
-        scene.lab.cut(node.name(), "web2")?;
+        cluster.lab.cut(node.name(), "web2")?;
     }
     for node in rest {
-        scene.lab.wait_for(
+        cluster.wait_for(
             &format!("{} to agree that web2 is down", node.name()),
-            WAIT_TIMEOUT,
             || backend(node, "web2").is_ok_and(|backend| backend["agreed"] == "down"),
         )?;
-        assert!(scene::is_ready(node));
+        assert!(cluster::is_ready(node));
     }
     Ok(())
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Lab, Sandbox};
 use rustix::param::clock_ticks_per_second;
 
+use crate::support::cluster::{CHINTHE, VIP, WAIT_TIMEOUT, holder, members};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{CHINTHE, VIP, WAIT_TIMEOUT, holder, members};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(thirty_nodes_converge_with_little_cpu_time).heavy()];
 

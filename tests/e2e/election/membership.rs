@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Builder, ConfigSource, Lab, LabError, Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, SEED, VIP, WAIT_TIMEOUT, file, holder, members, sum};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, SEED, VIP, WAIT_TIMEOUT, file, holder, members, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_joins_through_another_member_while_the_seed_is_dead),
@@ -27,7 +27,7 @@ const ROUNDS: f64 = 50.0;
 /// A lab with one seed, without running daemons.
 fn by_one_seed(sandbox: Sandbox, nodes: usize) -> Builder {
     let text = file(&[SEED], "500ms", "");
-    scene::with_file(sandbox, text)
+    cluster::with_file(sandbox, text)
         .nodes(nodes)
         .without_daemons()
 }
@@ -91,15 +91,15 @@ fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) 
     let mut texts = vec![one; 3];
     texts.push(two);
     let builder = by_one_seed(sandbox, 4).config(ConfigSource::Texts(texts));
-    let scene = start_first(3, builder)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
-    let rest = &scene.lab.nodes()[1..3];
+    let cluster = start_first(3, builder)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    let rest = &cluster.lab.nodes()[1..3];
     let but_the_seed = |node: &Node| {
         let mut all = members(node);
         (all.remove("ha1"), all)
     };
     for node in rest {
-        await_state(&scene.lab, node, "ha1", "dead")?;
+        await_state(&cluster.lab, node, "ha1", "dead")?;
         let (_, others) = but_the_seed(node);
         assert_eq!(others.len(), 2, "{}: {others:?}", node.name());
         assert!(
@@ -108,25 +108,21 @@ fn a_node_joins_through_another_member_while_the_seed_is_dead(sandbox: Sandbox) 
             node.name()
         );
     }
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
-    scene.node("ha4")?.start()?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.node("ha4")?.start()?;
     let began = Instant::now();
-    for node in &scene.lab.nodes()[1..] {
-        scene.lab.wait_for(
-            &format!("{} to see three alive", node.name()),
-            WAIT_TIMEOUT,
-            || {
-                let (_, others) = but_the_seed(node);
-                others.len() == 3 && others.values().all(|state| state == "alive")
-            },
-        )?;
+    for node in &cluster.lab.nodes()[1..] {
+        cluster.wait_for(&format!("{} to see three alive", node.name()), || {
+            let (_, others) = but_the_seed(node);
+            others.len() == 3 && others.values().all(|state| state == "alive")
+        })?;
     }
     eprintln!("the new node was known to all after {:?}", began.elapsed());
     // The seed returns and finds all nodes, because they contact it again and again.
-    scene.node("ha1")?.power_on()?;
-    await_all(&scene.lab, scene.lab.nodes())?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster.node("ha1")?.power_on()?;
+    await_all(&cluster.lab, cluster.lab.nodes())?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -154,64 +150,58 @@ fn five_nodes_find_each_other_without_gossip(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_failover_needs_no_gossip_and_gossip_comes_back(sandbox: Sandbox) -> Outcome {
-    let scene = start_first(3, by_one_seed(sandbox, 4))?;
-    let first_three = &scene.lab.nodes()[..3];
-    for node in scene.lab.nodes() {
+    let cluster = start_first(3, by_one_seed(sandbox, 4))?;
+    let first_three = &cluster.lab.nodes()[..3];
+    for node in cluster.lab.nodes() {
         drop_gossip(node)?;
     }
     for node in first_three {
         // No message for several intervals after the rule was added.
         let mut before = f64::NAN;
         let mut still = Instant::now();
-        scene.lab.wait_for(
-            &format!("gossip to die on {}", node.name()),
-            WAIT_TIMEOUT,
-            || {
-                let now = gossip_heard(node).unwrap_or(f64::NAN);
-                if now.to_bits() != before.to_bits() {
-                    before = now;
-                    still = Instant::now();
-                }
-                still.elapsed() > Duration::from_secs(2)
-            },
-        )?;
+        cluster.wait_for(&format!("gossip to die on {}", node.name()), || {
+            let now = gossip_heard(node).unwrap_or(f64::NAN);
+            if now.to_bits() != before.to_bits() {
+                before = now;
+                still = Instant::now();
+            }
+            still.elapsed() > Duration::from_secs(2)
+        })?;
     }
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.await_home()?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.await_home()?;
     let before: Vec<f64> = first_three
         .iter()
         .map(gossip_heard)
         .collect::<Result<_, _>>()?;
-    for node in scene.lab.nodes() {
+    for node in cluster.lab.nodes() {
         node.machine()
             .command("nft")
             .arg("delete table inet no_gossip")
             .succeed()?;
     }
     for (node, before) in first_three.iter().zip(before) {
-        scene.lab.wait_for(
-            &format!("gossip to come back on {}", node.name()),
-            WAIT_TIMEOUT,
-            || gossip_heard(node).is_ok_and(|now| now > before + 5.0),
-        )?;
+        cluster.wait_for(&format!("gossip to come back on {}", node.name()), || {
+            gossip_heard(node).is_ok_and(|now| now > before + 5.0)
+        })?;
     }
-    scene.node("ha4")?.start()?;
-    await_all(&scene.lab, scene.lab.nodes())?;
-    scene.assert_one_answerer();
+    cluster.node("ha4")?.start()?;
+    await_all(&cluster.lab, cluster.lab.nodes())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
-    let scene = start_first(5, by_one_seed(sandbox, 5))?;
-    let (ones, others) = scene.lab.nodes().split_at(3);
+    let cluster = start_first(5, by_one_seed(sandbox, 5))?;
+    let (ones, others) = cluster.lab.nodes().split_at(3);
     let cut_off = |cut_off: bool| {
         others
             .iter()
             .try_for_each(|node| node.machine().cut_off(cut_off))
     };
     let view = |node: &Node, web: &str, of: &str| -> Option<String> {
-        scene::backend(node, web).ok()?["views"][of]
+        cluster::backend(node, web).ok()?["views"][of]
             .as_str()
             .map(str::to_owned)
     };
@@ -219,62 +209,56 @@ fn a_partition_heals_without_a_restart(sandbox: Sandbox) -> Outcome {
     let lessons = [("ha3", "web2"), ("ha2", "web2")];
     for (learner, web) in lessons {
         cut_off(true)?;
-        scene.lab.cut(learner, web)?;
+        cluster.lab.cut(learner, web)?;
         for (here, there) in [(ones, others), (others, ones)] {
             for node in here {
                 for gone in there {
-                    await_state(&scene.lab, node, gone.name(), "dead")?;
+                    await_state(&cluster.lab, node, gone.name(), "dead")?;
                 }
                 for near in here {
-                    await_state(&scene.lab, node, near.name(), "alive")?;
+                    await_state(&cluster.lab, node, near.name(), "alive")?;
                 }
             }
         }
         // With `quorum = "none"` each side has a holder.
         for node in others {
-            scene
-                .lab
-                .wait_for("a holder beyond the cut", WAIT_TIMEOUT, || {
-                    holder(node).is_some_and(|name| name == "ha4" || name == "ha5")
-                })?;
+            cluster.wait_for("a holder beyond the cut", || {
+                holder(node).is_some_and(|name| name == "ha4" || name == "ha5")
+            })?;
         }
         for node in ones {
             assert_eq!(holder(node).as_deref(), Some("ha1"), "{}", node.name());
         }
         for node in others {
             for beyond in others {
-                scene
-                    .lab
-                    .wait_for("gossip to go on beyond the cut", WAIT_TIMEOUT, || {
-                        view(node, "web1", beyond.name()).is_some_and(|view| view == "down")
-                    })?;
+                cluster.wait_for("gossip to go on beyond the cut", || {
+                    view(node, "web1", beyond.name()).is_some_and(|view| view == "down")
+                })?;
             }
         }
         // Long enough for gossip to mark the other side as dead.
         let heard = gossip_heard(&ones[0])?;
-        scene
-            .lab
-            .wait_for("many rounds of gossip", WAIT_TIMEOUT, || {
-                gossip_heard(&ones[0]).is_ok_and(|now| now > heard + ROUNDS)
-            })?;
+        cluster.wait_for("many rounds of gossip", || {
+            gossip_heard(&ones[0]).is_ok_and(|now| now > heard + ROUNDS)
+        })?;
         cut_off(false)?;
-        await_all(&scene.lab, scene.lab.nodes())?;
-        scene.await_home()?;
-        for node in scene.lab.nodes() {
-            for seen_by in scene.lab.nodes() {
+        await_all(&cluster.lab, cluster.lab.nodes())?;
+        cluster.await_home()?;
+        for node in cluster.lab.nodes() {
+            for seen_by in cluster.lab.nodes() {
                 let what = format!("{} to hear what {} sees", node.name(), seen_by.name());
                 let web2 = if seen_by.name() == learner {
                     "down"
                 } else {
                     "up"
                 };
-                scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
+                cluster.wait_for(&what, || {
                     view(node, "web1", seen_by.name()).is_some_and(|view| view == "up")
                         && view(node, "web2", seen_by.name()).is_some_and(|view| view == web2)
                 })?;
             }
         }
-        scene.lab.heal(learner, web)?;
+        cluster.lab.heal(learner, web)?;
     }
     Ok(())
 }
@@ -287,18 +271,18 @@ fn after_a_restart_of_all_nodes_they_meet_although_their_seed_is_dead(sandbox: S
 }
 
 fn forget_removes_a_dead_node_everywhere_and_refuses_all_others(sandbox: Sandbox) -> Outcome {
-    let scene = start_first(4, by_one_seed(sandbox, 4))?;
-    let [ha1, ha2, ha3, ha4] = scene.lab.nodes() else {
+    let cluster = start_first(4, by_one_seed(sandbox, 4))?;
+    let [ha1, ha2, ha3, ha4] = cluster.lab.nodes() else {
         return Err("the lab has four nodes".into());
     };
     ha1.power_off()?;
     ha4.power_off()?;
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
     // A restarted node learns of both from the others.
     ha3.terminate()?;
     ha3.start()?;
-    await_state(&scene.lab, ha3, "ha1", "dead")?;
-    await_problem(&scene.lab, "ha3", "member_lost", &["`ha4`"])?;
+    await_state(&cluster.lab, ha3, "ha1", "dead")?;
+    await_problem(&cluster.lab, "ha3", "member_lost", &["`ha4`"])?;
     let status = ha3.command().arg("status").exit_with(&[3])?;
     assert!(
         status.contains("`chinthe forget ha4`") && !status.contains("forget ha1"),
@@ -314,7 +298,7 @@ fn forget_removes_a_dead_node_everywhere_and_refuses_all_others(sandbox: Sandbox
     }
     ha3.command().args(["forget", "ha4"]).succeed()?;
     for node in [ha2, ha3] {
-        scene.lab.wait_for("ha4 to be gone", WAIT_TIMEOUT, || {
+        cluster.wait_for("ha4 to be gone", || {
             members(node).keys().eq(["ha1", "ha2", "ha3"])
         })?;
     }
@@ -322,27 +306,27 @@ fn forget_removes_a_dead_node_everywhere_and_refuses_all_others(sandbox: Sandbox
 }
 
 fn a_stopped_node_has_left_and_is_not_dead(sandbox: Sandbox) -> Outcome {
-    let scene = start_first(3, by_one_seed(sandbox, 3))?;
+    let cluster = start_first(3, by_one_seed(sandbox, 3))?;
     for name in ["ha3", "ha1"] {
-        let node = scene.node(name)?;
+        let node = cluster.node(name)?;
         node.terminate()?;
-        await_state(&scene.lab, scene.node("ha2")?, name, "left")?;
+        await_state(&cluster.lab, cluster.node("ha2")?, name, "left")?;
         assert_eq!(node.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     }
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
     for name in ["ha3", "ha1"] {
-        scene.node(name)?.start()?;
+        cluster.node(name)?.start()?;
     }
-    await_all(&scene.lab, scene.lab.nodes())?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    await_all(&cluster.lab, cluster.lab.nodes())?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcome {
-    let scene = start_first(3, by_one_seed(sandbox, 4))?;
-    let older = scene.node("ha3")?;
-    let younger = scene.node("ha4")?;
+    let cluster = start_first(3, by_one_seed(sandbox, 4))?;
+    let older = cluster.node("ha3")?;
+    let younger = cluster.node("ha4")?;
     let before = older.daemon()?;
     younger.start_with(|command| {
         command
@@ -356,22 +340,20 @@ fn the_younger_of_two_nodes_with_the_same_name_stops(sandbox: Sandbox) -> Outcom
         "the host won't have it"
     );
     eprintln!("the younger gave up after {:?}", began.elapsed());
-    scene
-        .lab
-        .wait_for("the reason to be in the log", WAIT_TIMEOUT, || {
-            let said = younger.log_text();
-            said.contains("error: another node at 192.168.56.23 has the same name")
-                && said.contains("hint: ")
-        })?;
+    cluster.wait_for("the reason to be in the log", || {
+        let said = younger.log_text();
+        said.contains("error: another node at 192.168.56.23 has the same name")
+            && said.contains("hint: ")
+    })?;
     assert_eq!(older.daemon()?, before, "the older goes on");
     assert!(
         older.log_text().contains("peer.name_taken"),
         "{}",
         older.log_text()
     );
-    let first_three = &scene.lab.nodes()[..3];
-    await_all(&scene.lab, first_three)?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    let first_three = &cluster.lab.nodes()[..3];
+    await_all(&cluster.lab, first_three)?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }

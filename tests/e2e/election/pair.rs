@@ -6,9 +6,9 @@ use std::net::TcpStream;
 
 use chinthe_lab::{ConfigSource, Lab, Sandbox, TARGET};
 
+use crate::support::cluster::{self, VIP, WAIT_TIMEOUT, backend, has_vip, holder, is_ready};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT, backend, has_vip, holder, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_first_node_holds_the_vip_at_priority_103),
@@ -22,9 +22,9 @@ pub(super) const TESTS: &[Test] = &[
 ];
 
 fn the_first_node_holds_the_vip_at_priority_103(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let vip = &ha1.status()?["vips"][0];
     assert_eq!(
         (&vip["state"], &vip["holder"]),
@@ -63,22 +63,22 @@ fn the_first_node_holds_the_vip_at_priority_103(sandbox: Sandbox) -> Outcome {
             node.name()
         );
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn the_holder_alone_has_the_address_and_announces_it(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    assert!(has_vip(scene.lab.machine("ha1")?));
-    assert!(!has_vip(scene.lab.machine("ha2")?));
-    assert!(scene.arp_monitor.announcements("ha1") > 0);
-    assert_eq!(scene.arp_monitor.announcements("ha2"), 0);
+    let cluster = cluster::start(sandbox)?;
+    assert!(has_vip(cluster.lab.machine("ha1")?));
+    assert!(!has_vip(cluster.lab.machine("ha2")?));
+    assert!(cluster.arp_monitor.announcements("ha1") > 0);
+    assert_eq!(cluster.arp_monitor.announcements("ha2"), 0);
     Ok(())
 }
 
 fn two_backends_get_half_of_the_requests_each(sandbox: Sandbox) -> Outcome {
     // Without the usual client, because every request is counted.
-    let lab = scene::default_cluster(sandbox).start()?;
+    let lab = cluster::default_cluster(sandbox).start()?;
     let arp_monitor = lab.arp_monitor(VIP)?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
@@ -124,7 +124,7 @@ fn ask(lab: &Lab) -> Result<String, Box<dyn std::error::Error>> {
 }
 
 fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let cluster = cluster::start(sandbox)?;
     // A node becomes a candidate after it has received its peers' state.
     let seen_ready = |status: &serde_json::Value| {
         let candidates = status["vips"][0]["candidates"]
@@ -136,23 +136,17 @@ fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
                 .iter()
                 .all(|candidate| candidate["eligible"] == true)
     };
-    for node in scene.lab.nodes() {
+    for node in cluster.lab.nodes() {
         let name = node.name();
-        scene.lab.wait_for(
-            &format!("{name} to see both nodes ready"),
-            WAIT_TIMEOUT,
-            || node.status().is_ok_and(|status| seen_ready(&status)),
-        )?;
-        scene.lab.wait_for(
-            &format!("{name} to see both members alive"),
-            WAIT_TIMEOUT,
-            || {
-                node.status().is_ok_and(|status| {
-                    let members = status["members"].as_array().cloned().unwrap_or_default();
-                    members.len() == 2 && members.iter().all(|member| member["state"] == "alive")
-                })
-            },
-        )?;
+        cluster.wait_for(&format!("{name} to see both nodes ready"), || {
+            node.status().is_ok_and(|status| seen_ready(&status))
+        })?;
+        cluster.wait_for(&format!("{name} to see both members alive"), || {
+            node.status().is_ok_and(|status| {
+                let members = status["members"].as_array().cloned().unwrap_or_default();
+                members.len() == 2 && members.iter().all(|member| member["state"] == "alive")
+            })
+        })?;
         assert_eq!(
             node.metric("chinthe_cluster_members{state=\"alive\"}")?,
             Some(2.0),
@@ -176,7 +170,7 @@ fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
             );
         }
     }
-    let terms: Vec<_> = scene
+    let terms: Vec<_> = cluster
         .lab
         .nodes()
         .iter()
@@ -187,13 +181,11 @@ fn both_nodes_report_the_same_status(sandbox: Sandbox) -> Outcome {
 }
 
 fn the_admin_server_answers_on_every_path(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     for node in [ha1, ha2] {
-        scene
-            .lab
-            .wait_for("the node to be ready", WAIT_TIMEOUT, || is_ready(node))?;
+        cluster.wait_for("the node to be ready", || is_ready(node))?;
         for path in ["/livez", "/readyz"] {
             assert_eq!(node.get(path)?, "ok\n");
         }
@@ -218,7 +210,9 @@ fn the_admin_server_answers_on_every_path(sandbox: Sandbox) -> Outcome {
 }
 
 fn every_metric_is_there_from_the_start(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     ha1.start()?;
     let mut text = String::new();
@@ -276,10 +270,10 @@ fn shows(line: &str, series: &str) -> bool {
 }
 
 fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
     let mut said = String::new();
-    scene.lab.wait_for("status 0", WAIT_TIMEOUT, || {
+    cluster.wait_for("status 0", || {
         let Ok(output) = ha2.command().arg("status").output() else {
             return false;
         };
@@ -301,17 +295,15 @@ fn status_prints_a_table_and_0_when_all_is_well(sandbox: Sandbox) -> Outcome {
     let json = ha2.command().args(["status", "--json"]).succeed()?;
     let json: serde_json::Value = serde_json::from_str(&json)?;
     assert_eq!(json["vips"][0]["holder"], "ha1");
-    scene.node("ha1")?.power_off()?;
-    scene.lab.wait_for(
-        "status 3 of a cluster that misses a node",
-        WAIT_TIMEOUT,
-        || ha2.command().arg("status").exit_with(&[3]).is_ok(),
-    )?;
+    cluster.node("ha1")?.power_off()?;
+    cluster.wait_for("status 3 of a cluster that misses a node", || {
+        ha2.command().arg("status").exit_with(&[3]).is_ok()
+    })?;
     Ok(())
 }
 
 fn daemon_and_guard_are_called_chinthe(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .config(ConfigSource::Default)
         .start()?;
     let ha1 = lab.node("ha1")?;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{ClientPlan, Lab, Sandbox, holds_within};
 use rustix::process::{Signal, kill_process};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::firewall::{accept_packets, drop_packets};
@@ -17,7 +18,6 @@ use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open),
@@ -54,7 +54,7 @@ backend = [{ name = 'web1', address = '192.168.56.11:53' }]
 
 /// Starts two nodes, and waits until the backup has checked all services.
 fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::with_file(sandbox, [DEFAULT_CONFIG, SERVICES].concat()).start()?;
+    let lab = cluster::with_file(sandbox, [DEFAULT_CONFIG, SERVICES].concat()).start()?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("three path checks", WAIT_TIMEOUT, || {
         sum(ha2, "chinthe_vip_path_up", &[]).is_ok_and(|up| up > 2.5)
@@ -66,35 +66,33 @@ fn start(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
 fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Cluster::watch(start(sandbox)?)?;
-    let ha2 = scene.node("ha2")?;
-    scene
-        .lab
-        .wait_for("`explain` to show the check", WAIT_TIMEOUT, || {
-            ha2.command()
-                .args(["explain", "vi_1"])
-                .succeed()
-                .is_ok_and(|text| text.contains("path check succeeds from ha2"))
-        })?;
-    let ha1 = scene.lab.machine("ha1")?;
+    let cluster = Cluster::watch(start(sandbox)?)?;
+    let ha2 = cluster.node("ha2")?;
+    cluster.wait_for("`explain` to show the check", || {
+        ha2.command()
+            .args(["explain", "vi_1"])
+            .succeed()
+            .is_ok_and(|text| text.contains("path check succeeds from ha2"))
+    })?;
+    let ha1 = cluster.lab.machine("ha1")?;
     guide::run(ha1, guide::block(GUIDE, "Close port 80", "sh"))?;
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
     for node in ["ha1", "ha2"] {
         await_problem(
-            &scene.lab,
+            &cluster.lab,
             node,
             "path_fails",
             &["`ha2` can't reach `myweb` on `ha1` (192.168.56.21:80)"],
         )?;
         await_problem(
-            &scene.lab,
+            &cluster.lab,
             node,
             "path_fails",
             &["firewall of `ha1`", "`fault drops`", "80/tcp"],
         )?;
     }
     await_listed(
-        &scene.lab,
+        &cluster.lab,
         "ha2",
         "path_avoided",
         &["`vi_1` does not return to `ha1`"],
@@ -107,20 +105,20 @@ fn a_holder_with_a_closed_port_is_named_and_replaced_until_the_port_is_open(
     guide::assert_printed(guide::block(GUIDE, "Close port 80", "text"), &status);
     assert!(status.contains("There is 1 problem."), "{status}");
     guide::run(ha1, guide::block(GUIDE, "Open the port again", "sh"))?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
-    await_none(&scene.lab, &["ha1", "ha2"])
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
+    await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::watch(start(sandbox)?)?;
+    let cluster = Cluster::watch(start(sandbox)?)?;
     let holds = || {
-        scene
+        cluster
             .node("ha2")
             .map(|node| node.log_text().matches("vip.acquired").count())
     };
     let before = holds()?;
-    for node in scene.lab.nodes() {
+    for node in cluster.lab.nodes() {
         drop_packets(
             node.machine(),
             "input",
@@ -131,22 +129,20 @@ fn a_firewall_that_blocks_only_the_checks_is_a_note_and_moves_nothing(sandbox: S
     // alike.
     for address in ["192.168.56.69:80", "192.168.56.21:80", "192.168.56.22:80"] {
         await_listed(
-            &scene.lab,
+            &cluster.lab,
             "ha1",
             "path_check_blocked",
             &["`myweb`", address],
         )?;
     }
     let is_well = || {
-        scene
+        cluster
             .lab
             .nodes()
             .iter()
             .all(|node| node.command().arg("status").succeed().is_ok())
     };
-    scene
-        .lab
-        .wait_for("a status that is well", WAIT_TIMEOUT, is_well)?;
+    cluster.wait_for("a status that is well", is_well)?;
     assert_eq!(holds()?, before);
     Ok(())
 }
@@ -204,7 +200,7 @@ fn a_port_that_fails_only_at_the_vip_moves_nothing_while_another_one_answers(
 fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::default_cluster(sandbox).start()?;
+    let lab = cluster::default_cluster(sandbox).start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("a path check", WAIT_TIMEOUT, || {
@@ -229,12 +225,12 @@ fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
                 .contains("can't reach `myweb` through `vi_1`")
     })?;
     let has_moved = holds_within(Duration::from_secs(3), || {
-        client.write_all(b".").is_err() || scene::has_vip(ha2.machine())
+        client.write_all(b".").is_err() || cluster::has_vip(ha2.machine())
     });
     assert!(!has_moved);
 
     lab.wait_for("the trial of ha2", WAIT_TIMEOUT * 2, || {
-        scene::has_vip(ha2.machine())
+        cluster::has_vip(ha2.machine())
     })?;
     await_problem(
         &lab,
@@ -267,7 +263,7 @@ fn a_closed_udp_port_of_a_backup_and_a_backend_that_refuses_the_vip_are_named(
             &["backend 192.168.56.12:80 of `direct` from 192.168.56.69"],
         )?;
     }
-    assert_eq!(scene::holder(lab.node("ha2")?).as_deref(), Some("ha1"));
+    assert_eq!(cluster::holder(lab.node("ha2")?).as_deref(), Some("ha1"));
     ["ha2", "web2"]
         .into_iter()
         .try_for_each(|name| accept_packets(lab.machine(name)?))?;
@@ -299,7 +295,7 @@ fn a_service_whose_backends_fail_a_check_is_named_before_they_are_down(
 ) -> Outcome {
     let service = "[[service]]\nname = 'patient'\nlisten = ['0.0.0.0:81']\ncheck = { fall = 100 }\n\
                    backend = [{ name = 'web1', address = '192.168.56.11:80' }]\n";
-    let lab = scene::with_file(sandbox, [DEFAULT_CONFIG, service].concat()).start()?;
+    let lab = cluster::with_file(sandbox, [DEFAULT_CONFIG, service].concat()).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     drop_packets(lab.machine("web1")?, "input", "tcp dport 80")?;
     await_problem(

@@ -4,14 +4,14 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, LabError, Sandbox};
 
+use crate::support::cluster::{
+    self, BELOW_HANG_TIMEOUT, Cluster, LEASE, LONG_HANG_TIMEOUT, SEED, WAIT_TIMEOUT, file, has_vip,
+    holder,
+};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload;
-use crate::support::scene::{
-    self, BELOW_HANG_TIMEOUT, Cluster, LEASE, LONG_HANG_TIMEOUT, SEED, WAIT_TIMEOUT, file, has_vip,
-    holder,
-};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_failure_of_the_holder_moves_the_vip_once).long(),
@@ -30,7 +30,7 @@ nodes = { ha1 = "192.168.56.21", ha2 = "192.168.56.22", ha3 = "192.168.56.23" }
 fn start(sandbox: Sandbox, more: &str) -> Result<Cluster, LabError> {
     let seeds = [SEED, "192.168.56.22", "192.168.56.23"];
     let text = file(&seeds, "500ms", &format!("{MAJORITY}{more}"));
-    Cluster::of(scene::with_file(sandbox, text).nodes(3))
+    Cluster::of(cluster::with_file(sandbox, text).nodes(3))
 }
 
 /// Drops all unicast packets between ha1 and the other nodes, or restores them.
@@ -49,67 +49,61 @@ fn cut_ha1_off(lab: &Lab, cut: bool) -> Result<(), LabError> {
 
 fn each_failure_of_the_holder_moves_the_vip_once(sandbox: Sandbox) -> Outcome {
     // Only after a power-off do the others wait until their grants have expired.
-    let scene = start(
+    let cluster = start(
         sandbox,
         &format!("hang_timeout = '{}s'\n", LONG_HANG_TIMEOUT.as_secs()),
     )?;
-    let status = scene.node("ha1")?.status()?;
+    let status = cluster.node("ha1")?.status()?;
     assert_eq!(status["quorum"], "majority", "{status}");
     assert_eq!(status["majority"]["needed"], 2, "{status}");
     let granted = status["vips"][0]["grants"]["granted_by"]
         .as_array()
         .map_or(0, Vec::len);
     assert!(granted >= 2, "{status}");
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.node("ha1")?.terminate()
     })?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
-    scene.await_home()?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.await_home()?;
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
         lab.node("ha1")?.kill9_daemon()
     })?;
-    scene.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
-    scene.await_home()?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
-    scene.assert_one_answerer();
+    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.await_home()?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, "")?;
-    let ha1 = scene.node("ha1")?;
-    scene.moves_to("ha2", |lab| cut_ha1_off(lab, true))?;
-    scene::assert_released(&scene.lab, ha1.machine())?;
-    scene.lab.wait_for("ha1 to say why", WAIT_TIMEOUT, || {
+    let cluster = start(sandbox, "")?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.moves_to("ha2", |lab| cut_ha1_off(lab, true))?;
+    cluster::assert_released(&cluster.lab, ha1.machine())?;
+    cluster.wait_for("ha1 to say why", || {
         ha1.log_text()
             .contains("from=\"active\" to=\"backup\" cause=\"no_majority\"")
     })?;
     // Beacons still arrive, so ha1 knows the holder, but it gets no grants.
-    scene
-        .lab
-        .wait_for("ha1 to say that it doesn't hold it", WAIT_TIMEOUT, || {
-            holder(ha1).is_none_or(|name| name != "ha1")
-                && ha1
-                    .metric("chinthe_vip_grants{vip=\"vi_1\"}")
-                    .is_ok_and(|grants| grants < Some(2.0))
-        })?;
-    scene.moves_to("ha1", |lab| cut_ha1_off(lab, false))?;
-    scene.assert_one_answerer();
+    cluster.wait_for("ha1 to say that it doesn't hold it", || {
+        holder(ha1).is_none_or(|name| name != "ha1")
+            && ha1
+                .metric("chinthe_vip_grants{vip=\"vi_1\"}")
+                .is_ok_and(|grants| grants < Some(2.0))
+    })?;
+    cluster.moves_to("ha1", |lab| cut_ha1_off(lab, false))?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, "")?;
-    let ha1 = scene.node("ha1")?;
-    scene.node("ha2")?.power_off()?;
-    scene.await_holder("ha1", WAIT_TIMEOUT)?;
-    scene.node("ha3")?.power_off()?;
-    scene
-        .lab
-        .wait_for("the last node to let go", WAIT_TIMEOUT, || {
-            !has_vip(ha1.machine())
-        })?;
-    scene.lab.wait_for("status to say so", WAIT_TIMEOUT, || {
+    let cluster = start(sandbox, "")?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.node("ha2")?.power_off()?;
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
+    cluster.node("ha3")?.power_off()?;
+    cluster.wait_for("the last node to let go", || !has_vip(ha1.machine()))?;
+    cluster.wait_for("status to say so", || {
         let output = ha1.command().arg("status").exit_with(&[3]);
         output.is_ok_and(|text| {
             text.contains(
@@ -126,23 +120,23 @@ fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: S
         Some(2.0)
     );
     assert!(!has_vip(ha1.machine()), "it stays so");
-    scene.node("ha3")?.power_on()?;
-    scene.await_holder("ha1", WAIT_TIMEOUT)?;
+    cluster.node("ha3")?.power_on()?;
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
     assert_eq!(ha1.metric("chinthe_vip_grants{vip=\"vi_1\"}")?, Some(2.0));
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, "witness = [\"ha3\"]\n")?;
-    let ha1 = scene.node("ha1")?;
-    let ha3 = scene.node("ha3")?;
+    let cluster = start(sandbox, "witness = [\"ha3\"]\n")?;
+    let ha1 = cluster.node("ha1")?;
+    let ha3 = cluster.node("ha3")?;
     let status = ha3.status()?;
     assert_eq!(status["vips"][0]["state"], "initialize", "{status}");
     assert_eq!(status["services"], serde_json::json!([]), "{status}");
     assert_eq!(status["members"][2]["witness"], true, "{status}");
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
-    let ha2 = scene.node("ha2")?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    let ha2 = cluster.node("ha2")?;
     let status = ha2.status()?;
     assert_eq!(
         status["vips"][0]["grants"]["granted_by"],
@@ -150,32 +144,30 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
         "{status}"
     );
     ha2.power_off()?;
-    scene
-        .lab
-        .wait_for("the witness to be alone", WAIT_TIMEOUT, || {
-            ha3.status()
-                .is_ok_and(|status| status["majority"]["present"] == 1)
-        })?;
+    cluster.wait_for("the witness to be alone", || {
+        ha3.status()
+            .is_ok_and(|status| status["majority"]["present"] == 1)
+    })?;
     assert!(!has_vip(ha3.machine()));
     ha1.power_on()?;
-    scene.await_holder("ha1", WAIT_TIMEOUT)?;
-    scene.assert_one_answerer();
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_daemon_killed_with_its_guard_is_waited_for(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, "")?;
-    scene.moves_within(LEASE + Duration::from_secs(1), "ha2", |lab| {
+    let cluster = start(sandbox, "")?;
+    cluster.moves_within(LEASE + Duration::from_secs(1), "ha2", |lab| {
         lab.node("ha1")?.kill9_both()
     })?;
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 /// Holder and voters disagree about the length of a grant until all have reloaded.
 fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox, "hang_timeout = \"250ms\"\n")?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = start(sandbox, "hang_timeout = \"250ms\"\n")?;
+    let ha1 = cluster.node("ha1")?;
     let original = reload::file(ha1)?;
     let term = reload::term(ha1)?;
     for order in [
@@ -187,14 +179,14 @@ fn reloads_to_another_hang_timeout_move_no_vip(sandbox: Sandbox) -> Outcome {
             for name in order {
                 let since = Instant::now();
                 reload::change(
-                    scene.node(name)?,
+                    cluster.node(name)?,
                     &original.with("cluster.hang_timeout", timeout),
                 )?;
-                reload::answers(&scene, since, 40)?;
+                reload::answers(&cluster, since, 40)?;
                 assert_eq!(reload::term(ha1)?, term, "{timeout} on {name}");
             }
         }
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }

@@ -35,13 +35,13 @@ use chinthe_lab::{SESSIONS_PORT, Sandbox, Sessions, holds_within};
 use rustix::process::{Signal, kill_process};
 
 use crate::election::broken_paths;
+use crate::support::cluster::{self, CHINTHE, VIP, WAIT_TIMEOUT};
 use crate::support::forwarded::{self, Busy, LONG_TIMEOUT};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::random_numbers::Random;
 use crate::support::reload::{INSTALLED, install};
-use crate::support::scene::{self, CHINTHE, VIP, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] =
@@ -147,7 +147,7 @@ fn the_cluster_recovers_from_commands_and_faults_in_pairs(sandbox: Sandbox) -> O
     let settings = Settings::choose(&mut random, seed.is_multiple_of(2));
     eprintln!("seed {seed}: {settings:?}");
     install(CHINTHE)?;
-    let builder = scene::default_cluster(sandbox)
+    let builder = cluster::default_cluster(sandbox)
         .program(INSTALLED)
         .nodes(settings.nodes)
         .backends(3);

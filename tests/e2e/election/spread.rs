@@ -6,8 +6,8 @@ use std::net::Ipv4Addr;
 
 use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
+use crate::support::cluster::{self, SEED, WAIT_TIMEOUT, file};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, SEED, WAIT_TIMEOUT, file};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move
@@ -80,7 +80,7 @@ fn moved(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>) ->
 }
 
 fn six_vips_are_two_for_each_of_three_nodes_and_few_of_them_move(sandbox: Sandbox) -> Outcome {
-    let lab = scene::with_file(sandbox, text()).nodes(3).start()?;
+    let lab = cluster::with_file(sandbox, text()).nodes(3).start()?;
     let thirds = [("ha1", 2), ("ha2", 2), ("ha3", 2)];
     let before = await_shares(&lab, &thirds)?;
     let ha1 = lab.node("ha1")?;

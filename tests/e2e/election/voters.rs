@@ -8,16 +8,16 @@ use std::time::Instant;
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
+use crate::support::cluster::{
+    self, CHINTHE, Cluster, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT, has_vip,
+    members,
+};
 use crate::support::edit::{Edit, toml};
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload;
-use crate::support::scene::{
-    self, CHINTHE, Cluster, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT, has_vip,
-    members,
-};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(three_voters_become_five_and_three_again_by_the_guide_without_a_gap).long(),
@@ -52,7 +52,7 @@ fn with_majority(file: &str) -> String {
 
 /// Starts ha1 to ha3 in a lab with five machines.
 fn start(sandbox: Sandbox, file: String) -> Result<Cluster, Box<dyn std::error::Error>> {
-    let builder = scene::with_file(sandbox, file);
+    let builder = cluster::with_file(sandbox, file);
     let lab = builder.nodes(5).without_daemons().start()?;
     lab.nodes()[..3].iter().try_for_each(Node::start)?;
     Ok(Cluster::watch(lab)?)
@@ -136,8 +136,8 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     sandbox: Sandbox,
 ) -> Outcome {
     let file = three_nodes().with_addresses("\"192.168.56.69\", \"fd56::69\"");
-    let scene = start(sandbox, file.clone())?;
-    let lab = &scene.lab;
+    let cluster = start(sandbox, file.clone())?;
+    let lab = &cluster.lab;
     let all = ["ha1", "ha2", "ha3", "ha4", "ha5"];
     fs::create_dir(DIRECTORY)?;
     symlink(CHINTHE, format!("{DIRECTORY}/chinthe"))?;
@@ -146,7 +146,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     fs::write(format!("{DIRECTORY}/saved"), "")?;
     follow(lab, "Turn the quorum on")?;
     await_voters(lab, &all[..3])?;
-    scene.await_home()?;
+    cluster.await_home()?;
 
     let began = Instant::now();
     follow(lab, "Add several nodes")?;
@@ -154,9 +154,9 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     follow(lab, "Restart all voters")?;
     follow(lab, "Remove a voter")?;
     await_voters(lab, &all[..3])?;
-    scene.await_home()?;
-    let ha1 = scene.node("ha1")?;
-    scene.node("ha3")?.power_off()?;
+    cluster.await_home()?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.node("ha3")?.power_off()?;
     lab.wait_for("ha3 to be dead", WAIT_TIMEOUT, || {
         members(ha1).get("ha3").is_some_and(|state| state == "dead")
     })?;
@@ -164,8 +164,8 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     await_voters(lab, &["ha1", "ha2", "ha4"])?;
 
     // A wait for votes would take `hang_timeout`.
-    let gap = scene.client.gap(began);
-    let mut spans = scene.arp_monitor.spans();
+    let gap = cluster.client.gap(began);
+    let mut spans = cluster.arp_monitor.spans();
     spans.retain(|span| span.last >= began);
     let silences = spans.windows(2).map(|two| two[1].first - two[0].last);
     let silence = silences.max().unwrap_or_default();
@@ -177,7 +177,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
         3,
         "only the restart of ha1 moves the VIP: {holders:?}"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -185,10 +185,10 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     let three = with_majority(&three_nodes());
     let four = three.with_options("cluster.nodes", "ha4 = \"192.168.56.24\"");
     let five = four.with_options("cluster.nodes", "ha5 = \"192.168.56.25\"");
-    let scene = start(sandbox, three.clone())?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
-    let ha3 = scene.node("ha3")?;
+    let cluster = start(sandbox, three.clone())?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let ha3 = cluster.node("ha3")?;
     let began = Instant::now();
     let term = reload::term(ha1)?;
 
@@ -201,7 +201,7 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     fs::write(ha3.config(), &four)?;
     let output = ha3.command().arg("reload").exit_with(&[1])?;
     assert!(output.contains("start that node"), "{output}");
-    let ha4 = scene.node("ha4")?;
+    let ha4 = cluster.node("ha4")?;
     let priority = toml("{ ha1 = 101, ha4 = 200 }");
     fs::write(ha4.config(), four.with("vip.0.priority", &priority))?;
     ha4.start()?;
@@ -230,16 +230,16 @@ fn unsafe_steps_are_refused_and_a_wrong_list_stops_no_other_node(sandbox: Sandbo
     );
     assert!(!has_vip(ha4.machine()));
     assert_eq!(reload::term(ha1)?, term);
-    reload::answers(&scene, began, 40)?;
+    reload::answers(&cluster, began, 40)?;
     Ok(())
 }
 
 fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
     let timeout = format!("hang_timeout = '{}s'", LONG_HANG_TIMEOUT.as_secs());
     let file = with_majority(&three_nodes()).with_options("cluster", &timeout);
-    let scene = start(sandbox, file)?;
-    let lab = &scene.lab;
-    let ha3 = scene.node("ha3")?;
+    let cluster = start(sandbox, file)?;
+    let lab = &cluster.lab;
+    let ha3 = cluster.node("ha3")?;
     ha3.terminate()?;
     ha3.wait_exit(WAIT_TIMEOUT)?;
     let started_at = Instant::now();
@@ -258,8 +258,8 @@ fn all_nodes_report_a_node_that_does_not_vote_yet(sandbox: Sandbox) -> Outcome {
 
 fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -> Outcome {
     let three = with_majority(&three_nodes());
-    let scene = start(sandbox, three.clone())?;
-    let lab = &scene.lab;
+    let cluster = start(sandbox, three.clone())?;
+    let lab = &cluster.lab;
     let [ha1, ha2, ha3, ..] = lab.nodes() else {
         unreachable!("the lab has five nodes")
     };
@@ -290,7 +290,7 @@ fn a_reload_and_the_status_say_what_the_next_step_would_cost(sandbox: Sandbox) -
     }
     reload(0)?;
     await_voters(lab, &["ha1", "ha2", "ha3"])?;
-    scene.await_home()?;
+    cluster.await_home()?;
 
     let with_witness = three.with_options("cluster", "witness = ['ha1']");
     write(&with_witness)?;

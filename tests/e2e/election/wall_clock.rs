@@ -9,10 +9,10 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chinthe_lab::{LabError, Machine, Node, Sandbox, holds_within};
 
+use crate::support::cluster::{self, Cluster, FAILOVER, backend, sum, transitions};
 use crate::support::harness::{self, Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, backend, sum, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_step_of_an_hour_in_either_direction_moves_nothing),
@@ -76,7 +76,7 @@ fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Cluster>, Box<dyn E
         println!("skipped: libfaketime is missing; `apt-get install faketime` has it");
         return Ok(None);
     };
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .environment("LD_PRELOAD", &library)
         .environment("FAKETIME_DONT_FAKE_MONOTONIC", "1")
         .environment("FAKETIME_NO_CACHE", "1")
@@ -91,21 +91,21 @@ fn start(sandbox: Sandbox, ahead: [i32; 2]) -> Result<Option<Cluster>, Box<dyn E
 }
 
 fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) -> Outcome {
-    let Some(scene) = start(sandbox, [0, 3600])? else {
+    let Some(cluster) = start(sandbox, [0, 3600])? else {
         return Ok(());
     };
     let parts = ["`ha1` and `ha2`", "differ by 60 min"];
-    await_problem(&scene.lab, "ha1", "clocks_differ", &parts)?;
-    await_problem(&scene.lab, "ha2", "clocks_differ", &parts)?;
-    for node in scene.lab.nodes() {
+    await_problem(&cluster.lab, "ha1", "clocks_differ", &parts)?;
+    await_problem(&cluster.lab, "ha2", "clocks_differ", &parts)?;
+    for node in cluster.lab.nodes() {
         let drain = ["drain", "myweb/web1", "--for", "4s"];
         node.command().args(drain).succeed()?;
         for (state, node) in ["drain", "ready"]
             .iter()
-            .flat_map(|state| scene.lab.nodes().iter().map(move |n| (state, n)))
+            .flat_map(|state| cluster.lab.nodes().iter().map(move |n| (state, n)))
         {
             let what = format!("web1 to be {state} on {}", node.name());
-            scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
+            cluster.wait_for(&what, || {
                 backend(node, "web1").is_ok_and(|web1| web1["admin"] == **state)
             })?;
         }
@@ -114,11 +114,12 @@ fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) 
 }
 
 fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outcome {
-    let Some(scene) = start(sandbox, [0, 0])? else {
+    let Some(cluster) = start(sandbox, [0, 0])? else {
         return Ok(());
     };
-    let both =
-        || Ok::<_, LabError>(transitions(scene.node("ha1")?)? + transitions(scene.node("ha2")?)?);
+    let both = || {
+        Ok::<_, LabError>(transitions(cluster.node("ha1")?)? + transitions(cluster.node("ha2")?)?)
+    };
     let before = both()?;
     let began = Instant::now();
     // In both directions: on the holder, on the other node, and on both in opposite directions.
@@ -130,34 +131,30 @@ fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outc
         (3600, -3600),
         (0, 0),
     ] {
-        set(scene.lab.machine("ha1")?, ha1)?;
-        set(scene.lab.machine("ha2")?, ha2)?;
+        set(cluster.lab.machine("ha1")?, ha1)?;
+        set(cluster.lab.machine("ha2")?, ha2)?;
         for (node, peer, set) in [("ha1", "ha2", ha1), ("ha2", "ha1", ha2)] {
-            let node = scene.node(node)?;
+            let node = cluster.node(node)?;
             let stepped =
                 || ahead(node, peer).is_ok_and(|seconds| (seconds - f64::from(set)).abs() < ABOUT);
-            scene.lab.wait_for(
-                "the clock to be seen to have stepped",
-                WAIT_TIMEOUT,
-                stepped,
-            )?;
+            cluster.wait_for("the clock to be seen to have stepped", stepped)?;
         }
         holds_within(A_WHILE, || false);
         // All nodes still know each other and the holder.
-        scene.await_home()?;
+        cluster.await_home()?;
     }
     let moved = both()? - before;
     assert!(moved.abs() < f64::EPSILON, "{moved} transitions");
-    let failed = scene
+    let failed = cluster
         .client
         .exchanges(began)
         .iter()
         .filter(|exchange| exchange.outcome.is_err())
         .count();
-    let gap = scene.client.gap(began);
+    let gap = cluster.client.gap(began);
     eprintln!("{failed} requests failed; the client was without an answer for {gap:?} at most");
     assert_eq!(failed, 0);
     assert!(gap < FAILOVER, "{gap:?}");
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use chinthe_lab::Sandbox;
 
+use crate::support::cluster::CHINTHE;
 use crate::support::harness::{Outcome, Test};
-use crate::support::scene::CHINTHE;
 
 /// The variable that replaces the fixed seeds: numbers and inclusive ranges, such as `7 100-399`.
 const SEEDS: &str = "CHINTHE_GENERATED_SEEDS";

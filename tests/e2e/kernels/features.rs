@@ -8,12 +8,12 @@ use std::process::Command;
 use chinthe_lab::{ConfigSource, SESSIONS_PORT, Sandbox};
 use rustix::process::{Signal, geteuid, kill_process};
 
+use crate::support::cluster::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::firewall::{await_table, nft};
 use crate::support::forwarded;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, Cluster, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks),
@@ -41,7 +41,7 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .config(ConfigSource::Kernel)
         .start()?;
@@ -89,14 +89,14 @@ fn doctor_and_the_log_name_exactly_the_features_that_the_kernel_lacks(sandbox: S
 
 /// One node, and a connection that its kernel forwards to a server that echoes.
 fn connect(sandbox: Sandbox) -> Result<(Cluster, TcpStream), Box<dyn Error>> {
-    let mut scene = Cluster::of(
-        scene::default_cluster(sandbox)
+    let mut cluster = Cluster::of(
+        cluster::default_cluster(sandbox)
             .nodes(1)
             .config(ConfigSource::Kernel),
     )?;
-    scene.parts.client.finish();
-    let stream = forwarded::connect(&scene.lab, (VIP, SESSIONS_PORT).into())?;
-    Ok((scene, stream))
+    cluster.parts.client.finish();
+    let stream = forwarded::connect(&cluster.lab, (VIP, SESSIONS_PORT).into())?;
+    Ok((cluster, stream))
 }
 
 fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_owners(
@@ -105,8 +105,8 @@ fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let (scene, stream) = connect(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let (cluster, stream) = connect(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     // A stopped forwarder can't install its rules again.
     kill_process(ha1.forwarder()?, Signal::STOP)?;
     nft(ha1.machine(), &["flush", "ruleset"])?;
@@ -114,7 +114,7 @@ fn a_forwarded_connection_continues_after_a_flush_of_the_ruleset_if_tables_have_
     let result = forwarded::query(&stream);
     assert_eq!(result.is_ok(), accepts(TABLE_OWNER)?, "{result:?}");
     kill_process(ha1.forwarder()?, Signal::CONT)?;
-    await_table(&scene, ha1, "inet chinthe\n")
+    await_table(&cluster, ha1, "inet chinthe\n")
 }
 
 fn the_script_survive_keeps_all_connections_and_names_a_missing_fence() -> Outcome {

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ClientPlan, ConfigSource, Lab, LabError, Machine, Node, Sandbox, Sessions};
 
+use crate::support::cluster::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_vip, transitions};
 use crate::support::echo::assert_all_survive;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::racks::on_hub;
 use crate::support::reload::tell;
-use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_vip, transitions};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back).long(),
@@ -42,7 +42,7 @@ fn prepare(
     config: ConfigSource,
     (feature, trial): (&str, &str),
 ) -> Result<Option<Lab>, LabError> {
-    let lab = scene::with_short_hang_timeout(sandbox)
+    let lab = cluster::with_short_hang_timeout(sandbox)
         .config(config)
         .without_daemons()
         .start()?;
@@ -56,18 +56,16 @@ fn prepare(
 /// Starts the daemons, and opens connections.
 fn start(lab: Lab) -> Result<(Cluster, Sessions), LabError> {
     lab.nodes().iter().try_for_each(Node::start)?;
-    let scene = Cluster::watch(lab)?;
-    let sessions = scene.lab.sessions(CONNECTIONS)?;
-    scene.await_progress(&sessions)?;
-    Ok((scene, sessions))
+    let cluster = Cluster::watch(lab)?;
+    let sessions = cluster.lab.sessions(CONNECTIONS)?;
+    cluster.await_progress(&sessions)?;
+    Ok((cluster, sessions))
 }
 
-fn await_replicas(scene: &Cluster) -> Outcome {
-    let ha2 = scene.node("ha2")?;
+fn await_replicas(cluster: &Cluster) -> Outcome {
+    let ha2 = cluster.node("ha2")?;
     let replicas = || ha2.metric("chinthe_forwarding_copies").ok().flatten();
-    Ok(scene.lab.wait_for("the replicas", WAIT_TIMEOUT, || {
-        replicas() >= Some(CONNECTIONS as f64)
-    })?)
+    Ok(cluster.wait_for("the replicas", || replicas() >= Some(CONNECTIONS as f64))?)
 }
 
 /// Gives a new `eth1` the addresses of its machine.
@@ -110,9 +108,9 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
     )?;
     run(bonded, &format!("{VLAN_ON_BOND}{ADDRESSES}"))?;
     run(lab.machine("ha2")?, &format!("{BRIDGE}{ADDRESSES}"))?;
-    let (scene, sessions) = start(lab)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let (cluster, sessions) = start(lab)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let has_active_slave = |name: &str| {
         let bond = run(ha1.machine(), "ip -details link show bond0").expect("ip works");
         bond.contains(&format!("active_slave {name}"))
@@ -120,18 +118,16 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
     let before = transitions(ha1)?;
     assert!(has_active_slave("first"));
     ha1.machine().set_carrier("first", false)?;
-    scene.lab.wait_for("the second slave", WAIT_TIMEOUT, || {
-        has_active_slave("second")
-    })?;
-    scene.await_progress(&sessions)?;
+    cluster.wait_for("the second slave", || has_active_slave("second"))?;
+    cluster.await_progress(&sessions)?;
     assert!(transitions(ha1)? <= before, "the VIP has moved");
 
-    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
-    scene.await_progress(&sessions)?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    cluster.await_progress(&sessions)?;
     assert_all_survive(sessions);
     // Only the fence on the bridge lets ha1 take over before the lease ends.
-    scene.moves_within(FAILOVER, "ha1", |_| ha2.kill9_both())?;
-    scene.assert_one_answerer();
+    cluster.moves_within(FAILOVER, "ha1", |_| ha2.kill9_both())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -179,20 +175,18 @@ fn forwarded_connections_continue_beside_ipvs_with_delay_and_reordering(
         timeout: WAIT_TIMEOUT,
         ..plan
     })?;
-    let (scene, sessions) = start(lab)?;
-    await_replicas(&scene)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    let (cluster, sessions) = start(lab)?;
+    await_replicas(&cluster)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let since = Instant::now();
-    scene.await_progress(&sessions)?;
+    cluster.await_progress(&sessions)?;
     assert_all_survive(sessions);
-    scene
-        .lab
-        .wait_for("an answer through IPVS", WAIT_TIMEOUT, || {
-            ipvs_client.answered_since(since)
-        })?;
+    cluster.wait_for("an answer through IPVS", || {
+        ipvs_client.answered_since(since)
+    })?;
     ipvs_client.finish();
     assert_eq!(ipvs_client.total().failed(), 0, "{:?}", ipvs_client.total());
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 

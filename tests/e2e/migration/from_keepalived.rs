@@ -13,10 +13,10 @@ use chinthe_wire::vrrp::{Advertisement, PROTOCOL};
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::cluster::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_address, is_ready};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, FAILOVER, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(with_the_tutorials_files_at_most_two_requests_fail_each_way),
@@ -122,7 +122,7 @@ fn with_old_pair(
             .toml
             .with_text("# vrrp", "vrrp"),
     ));
-    let lab = scene::with_file(sandbox, text)
+    let lab = cluster::with_file(sandbox, text)
         .nodes(3)
         .without_daemons()
         .start()?;
@@ -151,22 +151,20 @@ fn with_old_pair(
     steps(&Cluster::observed(client, arp_monitor, lab), old)
 }
 
-fn start_chinthe(scene: &Cluster, name: &str) -> Outcome {
-    let node = scene.node(name)?;
+fn start_chinthe(cluster: &Cluster, name: &str) -> Outcome {
+    let node = cluster.node(name)?;
     node.start()?;
-    Ok(scene
-        .lab
-        .wait_for("chinthe to be ready", WAIT_TIMEOUT, || is_ready(node))?)
+    Ok(cluster.wait_for("chinthe to be ready", || is_ready(node))?)
 }
 
-fn stop_chinthe(scene: &Cluster, name: &str) -> Outcome {
-    scene.node(name)?.terminate()?;
-    Ok(scene.node(name)?.wait_exit(WAIT_TIMEOUT).map(drop)?)
+fn stop_chinthe(cluster: &Cluster, name: &str) -> Outcome {
+    cluster.node(name)?.terminate()?;
+    Ok(cluster.node(name)?.wait_exit(WAIT_TIMEOUT).map(drop)?)
 }
 
 /// Runs `chinthe adopt vi_1`, and checks its exit status and a part of its output.
-fn adopt(scene: &Cluster, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
-    let text = scene
+fn adopt(cluster: &Cluster, node: &str, options: &[&str], status: i32, part: &str) -> Outcome {
+    let text = cluster
         .node(node)?
         .command()
         .args(["adopt", "vi_1"])
@@ -177,74 +175,68 @@ fn adopt(scene: &Cluster, node: &str, options: &[&str], status: i32, part: &str)
 }
 
 /// The failed requests since `began`, after all that have started until now have had their time.
-fn count_failed(scene: &Cluster, began: Instant) -> Result<u64, Box<dyn Error>> {
+fn count_failed(cluster: &Cluster, began: Instant) -> Result<u64, Box<dyn Error>> {
     let over_at = Instant::now() + Duration::from_millis(1100);
-    scene
-        .lab
-        .wait_for("the client to be served", WAIT_TIMEOUT, || {
-            scene.client.answered_since(over_at)
-        })?;
-    let tally = scene.client.tally(began);
-    eprintln!("{tally:?}, longest gap {:?}", scene.client.gap(began));
-    assert!(scene.client.gap(began) < FAILOVER);
+    cluster.wait_for("the client to be served", || {
+        cluster.client.answered_since(over_at)
+    })?;
+    let tally = cluster.client.tally(began);
+    eprintln!("{tally:?}, longest gap {:?}", cluster.client.gap(began));
+    assert!(cluster.client.gap(began) < FAILOVER);
     Ok(tally.failed())
 }
 
 /// Requests that are open while the address changes between the two programs can't be saved. More
 /// would fail if one program waited for the other's advertisements to time out.
 fn there_and_back(sandbox: Sandbox, changes: &[(&str, &str)], target: SocketAddr) -> Outcome {
-    with_old_pair(sandbox, changes, target, |scene, old| {
+    with_old_pair(sandbox, changes, target, |cluster, old| {
         let began = Instant::now();
-        migrate(scene, old, target)?;
-        assert!(count_failed(scene, began)? <= 2, "on the way there");
+        migrate(cluster, old, target)?;
+        assert!(count_failed(cluster, began)? <= 2, "on the way there");
         let began = Instant::now();
-        migrate_back(scene, target)?;
-        assert!(count_failed(scene, began)? <= 2, "on the way back");
+        migrate_back(cluster, target)?;
+        assert!(count_failed(cluster, began)? <= 2, "on the way back");
         Ok(())
     })
 }
 
-fn migrate(scene: &Cluster, [first, second]: [OldPair; 2], target: SocketAddr) -> Outcome {
+fn migrate(cluster: &Cluster, [first, second]: [OldPair; 2], target: SocketAddr) -> Outcome {
     second.stop()?;
-    start_chinthe(scene, "ha2")?;
-    await_only_on(scene, "ha1", target)?;
-    adopt(scene, "ha2", &[], 0, "chinthe holds `vi_1`; ")?;
-    await_only_on(scene, "ha2", target)?;
+    start_chinthe(cluster, "ha2")?;
+    await_only_on(cluster, "ha1", target)?;
+    adopt(cluster, "ha2", &[], 0, "chinthe holds `vi_1`; ")?;
+    await_only_on(cluster, "ha2", target)?;
     first.stop()?;
-    start_chinthe(scene, "ha1")?;
-    Ok(scene.await_home()?)
+    start_chinthe(cluster, "ha1")?;
+    Ok(cluster.await_home()?)
 }
 
-fn migrate_back(scene: &Cluster, target: SocketAddr) -> Outcome {
+fn migrate_back(cluster: &Cluster, target: SocketAddr) -> Outcome {
     adopt(
-        scene,
+        cluster,
         "ha1",
         &["--undo"],
         1,
         "`ha2` would take `vi_1` again",
     )?;
-    stop_chinthe(scene, "ha1")?;
-    OldPair::start(&scene.lab, "ha1")?;
-    await_only_on(scene, "ha2", target)?;
-    adopt(scene, "ha2", &["--undo"], 0, "keepalived holds")?;
-    await_only_on(scene, "ha1", target)?;
-    stop_chinthe(scene, "ha2")?;
-    OldPair::start(&scene.lab, "ha2")?;
-    await_only_on(scene, "ha1", target)
+    stop_chinthe(cluster, "ha1")?;
+    OldPair::start(&cluster.lab, "ha1")?;
+    await_only_on(cluster, "ha2", target)?;
+    adopt(cluster, "ha2", &["--undo"], 0, "keepalived holds")?;
+    await_only_on(cluster, "ha1", target)?;
+    stop_chinthe(cluster, "ha2")?;
+    OldPair::start(&cluster.lab, "ha2")?;
+    await_only_on(cluster, "ha1", target)
 }
 
-fn await_only_on(scene: &Cluster, name: &str, target: SocketAddr) -> Outcome {
+fn await_only_on(cluster: &Cluster, name: &str, target: SocketAddr) -> Outcome {
     let is_right = || {
-        scene
+        cluster
             .lab
             .machines()
             .all(|one| has_address(one, target.ip()) == (one.name() == name))
     };
-    Ok(scene.lab.wait_for(
-        &format!("only {name} to have the address"),
-        WAIT_TIMEOUT,
-        is_right,
-    )?)
+    Ok(cluster.wait_for(&format!("only {name} to have the address"), is_right)?)
 }
 
 const VERSION_3: (&str, &str) = ("advert_int 2", "advert_int 0.2\nversion 3");
@@ -298,69 +290,69 @@ fn another_password_moves_nothing_and_a_stop_of_keepalived_is_a_short_gap(
         sandbox,
         &changes,
         TARGET.into(),
-        |scene, [first, second]| {
+        |cluster, [first, second]| {
             let began = Instant::now();
             second.stop()?;
-            start_chinthe(scene, "ha2")?;
+            start_chinthe(cluster, "ha2")?;
             adopt(
-                scene,
+                cluster,
                 "ha2",
                 &[],
                 1,
                 "keepalived keeps `vi_1`: it has another `auth_pass`",
             )?;
-            assert_eq!(scene.client.tally(began).failed(), 0);
-            assert!(!scene.arp_monitor.answerers(began).contains("ha2"));
+            assert_eq!(cluster.client.tally(began).failed(), 0);
+            assert!(!cluster.arp_monitor.answerers(began).contains("ha2"));
 
             first.stop()?;
-            scene.await_holder("ha2", WAIT_TIMEOUT)?;
+            cluster.await_holder("ha2", WAIT_TIMEOUT)?;
             adopt(
-                scene,
+                cluster,
                 "ha2",
                 &["--undo"],
                 1,
                 "keepalived has not taken `vi_1`",
             )?;
-            adopt(scene, "ha2", &[], 0, "already")?;
-            assert!(scene.client.gap(began) < FAILOVER);
+            adopt(cluster, "ha2", &[], 0, "already")?;
+            assert!(cluster.client.gap(began) < FAILOVER);
             Ok(())
         },
     )
 }
 
 fn a_node_that_is_no_peer_of_keepalived_adopts_and_keeps_it_backup(sandbox: Sandbox) -> Outcome {
-    with_old_pair(sandbox, &[VERSION_3], TARGET.into(), |scene, _| {
+    with_old_pair(sandbox, &[VERSION_3], TARGET.into(), |cluster, _| {
         let began = Instant::now();
-        start_chinthe(scene, "ha3")?;
-        adopt(scene, "ha3", &[], 0, "after a short gap")?;
-        send_last_advertisement_of_ha1(scene)?;
-        scene.await_holder("ha3", WAIT_TIMEOUT)?;
+        start_chinthe(cluster, "ha3")?;
+        adopt(cluster, "ha3", &[], 0, "after a short gap")?;
+        send_last_advertisement_of_ha1(cluster)?;
+        cluster.await_holder("ha3", WAIT_TIMEOUT)?;
         // Without advertisements, keepalived takes over after 3.6 s.
         let since = Instant::now();
-        assert!(!holds_within(Duration::from_secs(4), || scene
+        assert!(!holds_within(Duration::from_secs(4), || cluster
             .arp_monitor
             .answerers(since)
             .len()
             > 1));
-        eprintln!("longest gap {:?}", scene.client.gap(began));
-        assert!(scene.client.gap(began) < FAILOVER);
-        scene.moves_within(FAILOVER * 2, "ha1", |lab| lab.node("ha3")?.terminate())?;
+        eprintln!("longest gap {:?}", cluster.client.gap(began));
+        assert!(cluster.client.gap(began) < FAILOVER);
+        cluster.moves_within(FAILOVER * 2, "ha1", |lab| lab.node("ha3")?.terminate())?;
         Ok(())
     })
 }
 
 /// It can cross chinthe's first advertisement. The BACKUP then expects the next one after
 /// keepalived's interval (RFC 9568 section 6.4.2).
-fn send_last_advertisement_of_ha1(scene: &Cluster) -> Outcome {
-    let ha1 = scene.lab.machine("ha1")?;
-    let ha2 = scene.lab.machine("ha2")?;
+fn send_last_advertisement_of_ha1(cluster: &Cluster) -> Outcome {
+    let ha1 = cluster.lab.machine("ha1")?;
+    let ha2 = cluster.lab.machine("ha2")?;
     let advertisement = Advertisement {
         version: 3,
         vrid: 101,
         priority: 200,
         interval: Duration::from_millis(200),
         password: None,
-        addresses: vec![scene::VIP.into()],
+        addresses: vec![cluster::VIP.into()],
     };
     let open = || Socket::new(Domain::IPV4, Type::RAW, Some(i32::from(PROTOCOL).into()));
     let socket = ha1.namespace().within(open)?;

@@ -2,8 +2,8 @@
 
 use chinthe_lab::Sandbox;
 
+use crate::support::cluster::{self, Cluster};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, Cluster};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_backend
@@ -60,6 +60,6 @@ fn ipv4_clients_of_an_ipv6_listener_are_served_although_another_service_has_no_b
     let haproxy = [("haproxy.cfg".to_owned(), HAPROXY.to_owned())];
     let imported = chinthe_import::import(&keepalived, &haproxy, "")?;
     // Returns when ha1 holds the VIP and serves the client.
-    Cluster::of(scene::with_file(sandbox, imported.toml))?.assert_one_answerer();
+    Cluster::of(cluster::with_file(sandbox, imported.toml))?.assert_one_answerer();
     Ok(())
 }

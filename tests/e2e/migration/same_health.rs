@@ -24,9 +24,9 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, LabError, Machine, Node, Sandbox, holds_within};
 
+use crate::support::cluster::{self, WAIT_TIMEOUT};
 use crate::support::echo::{listen_on, serve_each};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
-use crate::support::scene::{self, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -87,7 +87,7 @@ fn start(sandbox: Sandbox, names: &[&str], kind: &str) -> Result<(Lab, Haproxy),
             "listen {name}\n  bind :{number}\n{option}  server b 192.168.56.11:{number} check{agent}\n"
         )?;
     }
-    let lab = scene::with_file(sandbox, chinthe).backends(1);
+    let lab = cluster::with_file(sandbox, chinthe).backends(1);
     let lab = lab.without_daemons().start()?;
     let directory = lab.machine("ha2")?.run_directory().to_owned();
     let socket = directory.join("stats.sock");

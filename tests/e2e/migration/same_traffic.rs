@@ -16,9 +16,9 @@ use std::{fs, thread};
 use chinthe_lab::Sandbox;
 use socket2::{Domain, SockRef, Socket, Type};
 
+use crate::support::cluster::{self, CHINTHE, WAIT_TIMEOUT, is_ready, sum};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, WAIT_TIMEOUT, is_ready, sum};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[test_fn!(clients_and_backends_see_the_same_as_with_haproxy)];
@@ -219,7 +219,7 @@ fn clients_and_backends_see_the_same_as_with_haproxy(sandbox: Sandbox) -> Outcom
     }
     let imported = chinthe_import::import(&[], &[("haproxy.cfg".into(), haproxy_cfg()?)], "ha1")?;
     assert!(imported.is_complete(), "{:#?}", imported.report);
-    let lab = scene::with_file(sandbox, imported.toml).backends(1);
+    let lab = cluster::with_file(sandbox, imported.toml).backends(1);
     let lab = lab.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.machine("ha2")?;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use chinthe_lab::{Node, Sandbox};
 
+use crate::support::cluster::{self, is_ready};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] =
     &[test_fn!(health_endpoints_and_status_report_within_2_s_that_it_hangs).heavy()];
@@ -55,11 +55,9 @@ fn driver_thread(node: &Node) -> Result<libc::pid_t, Box<dyn std::error::Error>>
 }
 
 fn health_endpoints_and_status_report_within_2_s_that_it_hangs(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    scene
-        .lab
-        .wait_for("ha1 to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.wait_for("ha1 to be ready", || is_ready(ha1))?;
     let paths = ["/livez", "/readyz", "/active?vip=vi_1"];
     for path in paths {
         ha1.get(path)?;
@@ -70,7 +68,7 @@ fn health_endpoints_and_status_report_within_2_s_that_it_hangs(sandbox: Sandbox)
         ha1.get(path)
             .is_err_and(|error| error.to_string().contains("status 503"))
     };
-    scene
+    cluster
         .lab
         .wait_for("all health endpoints to fail", DETECTION, || {
             paths.into_iter().all(fails)
@@ -86,10 +84,8 @@ fn health_endpoints_and_status_report_within_2_s_that_it_hangs(sandbox: Sandbox)
     );
 
     drop(thread);
-    scene
-        .lab
-        .wait_for("the control loop to run again", WAIT_TIMEOUT, || {
-            ha1.get("/livez").is_ok()
-        })?;
+    cluster.wait_for("the control loop to run again", || {
+        ha1.get("/livez").is_ok()
+    })?;
     Ok(())
 }

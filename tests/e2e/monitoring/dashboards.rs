@@ -17,13 +17,13 @@ use chinthe_lab::{Lab, LabError, Node, Sandbox};
 use serde_json::Value;
 
 use crate::monitoring::public_dashboards;
+use crate::support::cluster::{self, CHINTHE, Cluster, WAIT_TIMEOUT, file};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, peers_are_required, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
 use crate::support::reload::change;
-use crate::support::scene::{self, CHINTHE, Cluster, WAIT_TIMEOUT, file};
 use crate::support::shop::Behaviour;
 
 pub(super) const TESTS: &[Test] = &[
@@ -58,7 +58,7 @@ const VARIABLES: [(&str, &str); 10] = [
 
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
     let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}{CHECK}"));
-    scene::with_file(sandbox, text).nodes(3).start()
+    cluster::with_file(sandbox, text).nodes(3).start()
 }
 
 fn targets(node: &Node) -> Result<Vec<Value>, LabError> {
@@ -67,17 +67,15 @@ fn targets(node: &Node) -> Result<Vec<Value>, LabError> {
 }
 
 fn every_member_lists_the_same_targets_also_dead_ones(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::watch(three(sandbox)?)?;
-    let nodes = scene.lab.nodes();
+    let cluster = Cluster::watch(three(sandbox)?)?;
+    let nodes = cluster.lab.nodes();
     let all_alike = |nodes: &[Node], count: usize| {
         let told: Vec<_> = nodes.iter().map(targets).collect();
         let first = told.first().and_then(|told| told.as_ref().ok());
         first.is_some_and(|first| first.len() == count)
             && told.iter().all(|told| told.as_ref().ok() == first)
     };
-    scene
-        .lab
-        .wait_for("all to name all", WAIT_TIMEOUT, || all_alike(nodes, 3))?;
+    cluster.wait_for("all to name all", || all_alike(nodes, 3))?;
     let labels: Vec<String> = targets(&nodes[0])?
         .iter()
         .map(|group| group["labels"].to_string())
@@ -88,29 +86,23 @@ fn every_member_lists_the_same_targets_also_dead_ones(sandbox: Sandbox) -> Outco
     );
 
     nodes[2].terminate()?;
-    scene
-        .lab
-        .wait_for("who has left to be listed no more", WAIT_TIMEOUT, || {
-            all_alike(&nodes[..2], 2)
-        })?;
+    cluster.wait_for("who has left to be listed no more", || {
+        all_alike(&nodes[..2], 2)
+    })?;
     nodes[2].start()?;
-    scene
-        .lab
-        .wait_for("ha3 to be listed again", WAIT_TIMEOUT, || {
-            all_alike(nodes, 3)
-        })?;
+    cluster.wait_for("ha3 to be listed again", || all_alike(nodes, 3))?;
     let is = |node: &Node, state: &str| {
         node.status()
             .is_ok_and(|status| status["members"][2]["state"] == state)
     };
     // Gossip may know the node before its first advertisement. Only a node that was received can be
     // reported as dead.
-    scene.lab.wait_for("ha3 to be alive", WAIT_TIMEOUT, || {
+    cluster.wait_for("ha3 to be alive", || {
         nodes[..2].iter().all(|node| is(node, "alive"))
     })?;
 
     nodes[2].kill9_both()?;
-    scene.lab.wait_for("ha3 to be dead", WAIT_TIMEOUT, || {
+    cluster.wait_for("ha3 to be dead", || {
         nodes[..2].iter().all(|node| is(node, "dead"))
     })?;
     assert!(all_alike(&nodes[..2], 3), "{:?}", targets(&nodes[0]));
@@ -132,9 +124,9 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     let scrape = scrape_configuration(lab.node("ha2")?)?;
     let configuration = format!("{QUICK}rule_files: ['{}']\n{scrape}", rules.display());
     let prometheus = Prometheus::start(&directory, &configuration)?;
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
-        scene.lab.wait_for(
+        cluster.lab.wait_for(
             &format!("Prometheus to see {what}"),
             2 * WAIT_TIMEOUT,
             || Prometheus::number(query).is_some_and(|number| (number - wanted).abs() < 0.1),
@@ -147,12 +139,12 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     )?;
     let began = Instant::now();
 
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     sees("ha1 down", "up{node=\"ha1\"}", 0.0)?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     sees("ha1 up again", "up{node=\"ha1\"}", 1.0)?;
     sees("ha1 holding", "chinthe_vip_active{node=\"ha1\"}", 1.0)?;
-    scene.lab.web("web1")?.stop()?;
+    cluster.lab.web("web1")?.stop()?;
     sees(
         "web1 down",
         "max(chinthe_backend_check_up{backend=\"web1\"})",
@@ -163,7 +155,7 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
         "count(ALERTS{alertname='ChintheBackendDown'})",
         1.0,
     )?;
-    scene.lab.web("web1")?.start()?;
+    cluster.lab.web("web1")?.start()?;
     sees(
         "web1 up again",
         "min(chinthe_backend_check_up{backend=\"web1\"})",
@@ -179,11 +171,7 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
     sees("the missing seed", &format!("count({missing_seed})"), 1.0)?;
     let others = format!("ALERTS unless {missing_seed}");
     let alerts = || series(&others, true, began).unwrap_or_default();
-    let quiet = scene
-        .lab
-        .wait_for("no other alert to be left", WAIT_TIMEOUT, || {
-            alerts().is_empty()
-        });
+    let quiet = cluster.wait_for("no other alert to be left", || alerts().is_empty());
     quiet.inspect_err(|_| eprintln!("{:?}", alerts()))?;
     let wrong: Vec<String> = boards()?
         .iter()
@@ -216,8 +204,8 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
         );
         return Ok(());
     }
-    let stage = Cluster::start_shop(sandbox)?;
-    let (lab, [ha1, ha2, ha3]) = (&stage.lab, stage.lab.nodes()) else {
+    let cluster = Cluster::start_shop(sandbox)?;
+    let (lab, [ha1, ha2, ha3]) = (&cluster.lab, cluster.lab.nodes()) else {
         return Err("three nodes".into());
     };
     lab.wait_for("ha2 to name all", WAIT_TIMEOUT, || {
@@ -245,15 +233,15 @@ fn the_library_of_grafana_shows_a_known_history_as_it_was(sandbox: Sandbox) -> O
     };
     lasts("sum(up) == 3")?;
     let began = Instant::now();
-    stage.set_app2(Behaviour::Slow);
+    cluster.set_app2(Behaviour::Slow);
     lab.web("web1")?.stop()?;
     lasts("max(chinthe_backend_check_up{backend='web1'}) == 0")?;
     ha1.power_off()?;
     lasts("up{node='ha1'} == 0")?;
     ha1.power_on()?;
-    stage.await_metric("chinthe_vip_active{vip=\"vi_1\"}", 0.0)?;
-    stage.set_app2(Behaviour::Resets);
-    stage.operate("drain --node ha2")?;
+    cluster.await_metric("chinthe_vip_active{vip=\"vi_1\"}", 0.0)?;
+    cluster.set_app2(Behaviour::Resets);
+    cluster.operate("drain --node ha2")?;
     lasts("chinthe_node_admin_state{state='drain'} == 1")?;
     ha3.power_off()?;
     lasts("up{node='ha3'} == 0")?;
@@ -293,7 +281,7 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
     }
     let addresses = ["192.168.56.21", "192.168.56.22", "192.168.56.23"];
     let [two, three] = [2, 3].map(|nodes| file(&addresses[..nodes], "200ms", ADMIN) + DATABASE);
-    let lab = scene::with_file(sandbox, three.clone()).nodes(3);
+    let lab = cluster::with_file(sandbox, three.clone()).nodes(3);
     let lab = lab.without_daemons().start()?;
     // Prometheus keeps the last list of a node that no longer answers. So ha3 stays a target after
     // its end.
@@ -313,8 +301,8 @@ fn routine_changes_turn_no_tile_red_and_dead_nodes_leave_none_green(sandbox: San
         fs::write(node.config(), &two)?;
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
-    let (lab, [ha1, ha2, ha3]) = (&scene.lab, scene.lab.nodes()) else {
+    let cluster = Cluster::watch(lab)?;
+    let (lab, [ha1, ha2, ha3]) = (&cluster.lab, cluster.lab.nodes()) else {
         return Err("three nodes".into());
     };
     // Also waits for a later scrape of each node, so that Prometheus records every state of the

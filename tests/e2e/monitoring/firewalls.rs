@@ -6,12 +6,12 @@ use std::net::TcpStream;
 
 use chinthe_lab::{Node, Sandbox};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
 use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_rules_that_admit_the_forwarded_clients_satisfy_doctor).long(),
@@ -93,7 +93,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
     if !is_installed("iptables", "iptables") {
         return Ok(());
     }
-    let lab = scene::with_file(sandbox, alone())
+    let lab = cluster::with_file(sandbox, alone())
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -161,7 +161,7 @@ fn a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients(
     sandbox: Sandbox,
 ) -> Outcome {
     let proxied = alone().with("service.0.forward", "proxy");
-    let lab = scene::with_file(sandbox, proxied.clone())
+    let lab = cluster::with_file(sandbox, proxied.clone())
         .nodes(1)
         .start()?;
     let ha1 = lab.node("ha1")?;
@@ -176,7 +176,7 @@ fn a_change_of_forward_is_refused_if_the_firewall_would_drop_the_clients(
     let closed_input =
         "nft delete table inet host; nft insert rule inet firewall input tcp dport 80 drop";
     for (file, rules) in [(alone(), closed_forward.as_str()), (proxied, closed_input)] {
-        lab.wait_for("a holder", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
+        lab.wait_for("a holder", WAIT_TIMEOUT, || cluster::is_ready(ha1))?;
         shell(ha1, rules)?;
         fs::write(ha1.config(), file)?;
         let printed = reload(&[], 1)?;
@@ -196,9 +196,9 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
         return Ok(());
     }
     let proxied = alone().with("service.0.forward", "proxy");
-    let lab = scene::with_file(sandbox, proxied).nodes(1).start()?;
+    let lab = cluster::with_file(sandbox, proxied).nodes(1).start()?;
     let ha1 = lab.node("ha1")?;
-    lab.wait_for("the start", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
+    lab.wait_for("the start", WAIT_TIMEOUT, || cluster::is_ready(ha1))?;
     let stranger = lab.machine("web2")?.address();
     shell(
         ha1,
@@ -238,7 +238,7 @@ fn a_reload_warns_of_a_limit_in_input_and_the_commands_of_doctor_keep_a_blocklis
 
 fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome {
     let proxied = alone().with("service.0.forward", "proxy");
-    let lab = scene::with_file(sandbox, proxied).nodes(1).start()?;
+    let lab = cluster::with_file(sandbox, proxied).nodes(1).start()?;
     let ha1 = lab.node("ha1")?;
     let client = lab.machine("client")?.namespace();
     let stranger = lab.machine("web2")?;
@@ -268,7 +268,9 @@ fn the_command_that_opens_a_port_keeps_a_blocklist(sandbox: Sandbox) -> Outcome 
 }
 
 fn doctor_names_a_blocked_ping_and_blocked_outgoing_multicast(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let table = "table inet host {
         chain input { type filter hook input priority 0; ip protocol icmp drop; }
@@ -290,7 +292,7 @@ fn doctor_names_a_blocked_ping_and_blocked_outgoing_multicast(sandbox: Sandbox) 
 }
 
 fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> Outcome {
-    let lab = scene::with_file(sandbox, forwarded()).start()?;
+    let lab = cluster::with_file(sandbox, forwarded()).start()?;
     let ha2 = lab.node("ha2")?;
     await_none(&lab, &["ha1", "ha2"])?;
     shell(ha2, &chain("drop", "ct state established accept"))?;
@@ -318,7 +320,7 @@ fn a_backup_that_would_drop_forwarded_clients_is_a_problem(sandbox: Sandbox) -> 
 fn a_reload_names_a_closed_new_port_and_the_status_names_only_its_service(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::default_cluster(sandbox).start()?;
+    let lab = cluster::default_cluster(sandbox).start()?;
     let ha1 = lab.node("ha1")?;
     await_none(&lab, &["ha1", "ha2"])?;
     let added = "[[service]]\nname = 'db'\nlisten = ['0.0.0.0:5432']\nbackend = [{ name = 'db1', address = '192.168.56.11:80' }]\n";

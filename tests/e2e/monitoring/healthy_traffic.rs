@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use chinthe_lab::{Sandbox, holds_within};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::problems::{await_none, problems};
 use crate::support::program::Program;
 use crate::support::prometheus::Prometheus;
-use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, sum};
 use crate::support::servers::{postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =
@@ -120,7 +120,7 @@ fn seven_kinds_of_real_traffic_raise_no_problem_and_no_alert(sandbox: Sandbox) -
     else {
         return Ok(());
     };
-    let lab = scene::with_file(sandbox, config()?).start()?;
+    let lab = cluster::with_file(sandbox, config()?).start()?;
     let directory = lab.logs().join("programs");
     fs::create_dir(&directory)?;
     let shell = |machine: &str, script: &str| -> Result<Command, chinthe_lab::LabError> {

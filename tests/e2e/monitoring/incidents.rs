@@ -17,9 +17,9 @@ use serde_json::Value;
 use self::faults::{ask, ask_and_reset, fail_app2, fail_quiet, only_wait, serve};
 use self::recording::Recording;
 use crate::support::alerting::{Alertmanager, evaluate};
+use crate::support::cluster::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::shop::{Behaviour, CONFIG};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -53,7 +53,7 @@ type Incident = (
     &'static [&'static str],
 );
 
-/// A service with one backend, and without clients of the stage.
+/// A service with one backend, and without clients of the cluster.
 const QUIET: &str = r#"
 [[service]]
 name = "quiet"
@@ -175,13 +175,13 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
     {
         return Ok(());
     }
-    let stage = Cluster::start_shop(sandbox)?;
-    let directory = stage.lab.logs();
+    let cluster = Cluster::start_shop(sandbox)?;
+    let directory = cluster.lab.logs();
     let mut evaluations = Vec::new();
     let mut wrong = Vec::new();
     for (number, (name, addition, happen, _)) in incidents.iter().enumerate() {
         eprintln!("incident: {name}");
-        let mut recording = Recording::begin(&stage, &format!("{CONFIG}{addition}"))?;
+        let mut recording = Recording::begin(&cluster, &format!("{CONFIG}{addition}"))?;
         wrong.extend(
             happen(&mut recording)
                 .err()
@@ -225,9 +225,9 @@ fn assert_notifications(sandbox: Sandbox, incidents: &[Incident]) -> Outcome {
 fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_listed(
     sandbox: Sandbox,
 ) -> Outcome {
-    let stage = Cluster::start_shop(sandbox)?;
-    let lab = &stage.lab;
-    let ha1 = stage.lab.node("ha1")?;
+    let cluster = Cluster::start_shop(sandbox)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.lab.node("ha1")?;
     let status = |node: &Node| {
         node.command()
             .arg("status")
@@ -270,7 +270,7 @@ fn a_backend_that_fails_its_clients_is_in_the_verdict_and_open_connections_are_l
         Some(1)
     );
 
-    stage.set_app2(Behaviour::Hangs);
+    cluster.set_app2(Behaviour::Hangs);
     let fails = |node: &Node| {
         status(node)
             .starts_with(b"`ha1` holds `vi_1`, `vi_2`. There is 1 problem.\ndegraded: `app/app2` ")

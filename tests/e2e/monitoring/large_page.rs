@@ -23,8 +23,8 @@ use tokio::sync::oneshot;
 
 use crate::monitoring::page::is_installed;
 use crate::support::browser::Browser;
+use crate::support::cluster;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene;
 
 pub(super) const TESTS: &[Test] = &[test_fn!(with_100_members_it_updates_within_2_s).heavy()];
 
@@ -44,7 +44,9 @@ fn with_100_members_it_updates_within_2_s(sandbox: Sandbox) -> Outcome {
         return Ok(());
     }
     // Only for its hub, where the browser runs.
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let holder = Arc::new(AtomicUsize::new(0));
     let token = token(&lab.logs().with_file_name("token"))?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT))?;

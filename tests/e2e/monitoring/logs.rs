@@ -13,9 +13,9 @@ use std::thread;
 use chinthe_lab::{LabError, Node, Sandbox};
 use serde_json::Value;
 
+use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT, sum};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_transition_is_one_line_with_vip_from_to_and_cause),
@@ -42,19 +42,17 @@ fn transitions(node: &Node) -> Vec<String> {
 }
 
 fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.await_home()?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.await_home()?;
+    let ha2 = cluster.node("ha2")?;
     let steps = [
         ("initialize", "backup", "ready"),
         ("backup", "active", "resignation"),
         ("active", "backup", "priority"),
     ];
-    scene.lab.wait_for("all lines", WAIT_TIMEOUT, || {
-        transitions(ha2).len() >= steps.len()
-    })?;
+    cluster.wait_for("all lines", || transitions(ha2).len() >= steps.len())?;
     let lines = transitions(ha2);
     assert_eq!(lines.len(), steps.len(), "{lines:#?}");
     for (line, (from, to, cause)) in lines.iter().zip(steps) {
@@ -76,14 +74,12 @@ fn every_transition_is_one_line_with_vip_from_to_and_cause(sandbox: Sandbox) -> 
 }
 
 fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
-    let scene =
-        Cluster::of(scene::default_cluster(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    let ha1 = scene.node("ha1")?;
+    let cluster =
+        Cluster::of(cluster::default_cluster(sandbox).environment("CHINTHE_LOG_FORMAT", "json"))?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
+    let ha1 = cluster.node("ha1")?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
-    scene.lab.wait_for("the log's end", WAIT_TIMEOUT, || {
-        ha1.log_text().contains("--- ended")
-    })?;
+    cluster.wait_for("the log's end", || ha1.log_text().contains("--- ended"))?;
     let text = ha1.log_text();
     let lines: Vec<Value> = text
         .lines()
@@ -112,7 +108,7 @@ fn every_line_is_json_when_asked(sandbox: Sandbox) -> Outcome {
 
 /// A socket that receives log entries in place of systemd's journal.
 fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -159,8 +155,8 @@ fn the_journal_gets_entries_with_fields(sandbox: Sandbox) -> Outcome {
 
 /// `chinthe events --follow` during a takeover and a restart of the queried node.
 fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
     let mut follow = ha2
         .command()
         .args(["events", "--follow"])
@@ -184,7 +180,7 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
         }
     };
     hear(" node.started node=\"ha2\"")?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let line = hear(" vip.acquired vip=\"vi_1\"")?;
     assert!(
         ha2.log_text().lines().any(|logged| logged == line),

@@ -11,8 +11,8 @@ use chinthe_lab::{Lab, Sandbox};
 use serde_json::{Value, json};
 
 use crate::support::browser::{Browser, PROGRAMS};
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, backend};
 use crate::support::harness::{self, Outcome, Test, test_fn};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_failover_shows_within_a_second).heavy(),
@@ -46,7 +46,9 @@ pub(crate) fn is_installed() -> bool {
 
 /// Two nodes with a token, and a browser that shows the page of ha2.
 fn start(sandbox: Sandbox) -> Result<(Cluster, Browser), Box<dyn Error>> {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let token = lab.logs().with_file_name("token");
     fs::write(&token, format!("{TOKEN}\n"))?;
     fs::set_permissions(&token, fs::Permissions::from_mode(0o600))?;
@@ -59,13 +61,13 @@ fn start(sandbox: Sandbox) -> Result<(Cluster, Browser), Box<dyn Error>> {
         node.start()?;
     }
     let browser = Browser::start(&lab.logs().with_file_name("browser"))?;
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     browser.open(PAGE)?;
     browser.wait_for(
         "ha1 to be shown as the holder",
         &format!("{HOLDER} === 'ha1'"),
     )?;
-    Ok((scene, browser))
+    Ok((cluster, browser))
 }
 
 /// The page has logged no errors, and has loaded nothing from other servers.
@@ -102,12 +104,12 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
     if !is_installed() {
         return Ok(());
     }
-    let (scene, browser) = start(sandbox)?;
+    let (cluster, browser) = start(sandbox)?;
     browser.run(&format!(
         "new MutationObserver(() => {{ if ({HOLDER} === 'ha2') window.shownAt ??= Date.now() }})
             .observe(document.querySelector('main'), {{ subtree: true, childList: true, characterData: true }})"
     ))?;
-    scene.node("ha1")?.kill9_daemon()?;
+    cluster.node("ha1")?.kill9_daemon()?;
     browser.wait_for(
         "ha2 to be shown as the holder",
         "window.shownAt !== undefined",
@@ -116,7 +118,7 @@ fn a_failover_shows_within_a_second(sandbox: Sandbox) -> Outcome {
         .run("return window.shownAt")?
         .as_u64()
         .ok_or("no time")?;
-    let delay = shown.saturating_sub(acquired(&scene.lab)?);
+    let delay = shown.saturating_sub(acquired(&cluster.lab)?);
     eprintln!("the page shows the new holder after {delay} ms");
     assert!(delay < MAX_DELAY, "{delay} ms");
 
@@ -141,8 +143,8 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
     if !is_installed() {
         return Ok(());
     }
-    let (scene, browser) = start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
+    let (cluster, browser) = start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
     let button = "button[data-name='myweb/web1'][data-state='drain']";
     let shown = format!("document.querySelector(\"{button}\").checkVisibility()");
     assert_eq!(
@@ -176,7 +178,7 @@ fn a_drain_needs_the_right_token(sandbox: Sandbox) -> Outcome {
 
     drain(TOKEN)?;
     browser.wait_for("the answer", &format!("{result} === 'myweb/web1: drain.'"))?;
-    scene.lab.wait_for("the override", WAIT_TIMEOUT, || {
+    cluster.wait_for("the override", || {
         backend(ha2, "web1").is_ok_and(|b| b["admin"] == "drain")
     })?;
     browser.wait_for(
@@ -258,8 +260,8 @@ fn old_data_is_marked_when_the_node_does_not_answer(sandbox: Sandbox) -> Outcome
     if !is_installed() {
         return Ok(());
     }
-    let (scene, browser) = start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
+    let (cluster, browser) = start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
     let stale = "!document.querySelector('#stale').hidden";
     assert_eq!(browser.run(&format!("return {stale}"))?, false);
     ha2.kill9_daemon()?;

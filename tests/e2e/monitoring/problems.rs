@@ -14,11 +14,11 @@ use chinthe_lab::{LabError, Node, Sandbox, TARGET, holds_within};
 use rustix::process::{Gid, Pid, Resource, Rlimit, Uid, prlimit};
 use rustix::thread::{set_thread_gid, set_thread_uid};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem, problems};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_cluster_that_is_well_has_none_from_its_start_through_a_move),
@@ -43,13 +43,13 @@ fn operate(node: &Node, words: &[&str]) -> Outcome {
 }
 
 fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
+    let cluster = cluster::start(sandbox)?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
     let mut seen = Vec::new();
     let mut watch = |duration: Duration| {
         holds_within(duration, || {
             seen.extend(
-                scene
+                cluster
                     .lab
                     .nodes()
                     .iter()
@@ -59,7 +59,7 @@ fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbo
         });
     };
     watch(Duration::from_secs(6));
-    scene.moves_to("ha2", |lab| {
+    cluster.moves_to("ha2", |lab| {
         operate(lab.node("ha1")?, &["move", "vi_1", "ha2"]).map_err(|error| LabError::Answer {
             node: "ha1".into(),
             problem: error.to_string(),
@@ -71,44 +71,46 @@ fn a_cluster_that_is_well_has_none_from_its_start_through_a_move(sandbox: Sandbo
 }
 
 fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
     operate(ha1, &["drain", "myweb/web1"])?;
     let note = ("drained".into(), "in drain or maint: `myweb/web1`".into());
     assert_eq!(problems(ha1)?, [note], "web2 is left");
     operate(ha1, &["weight", "myweb/web2", "0"])?;
     let reasons = ["`myweb`", "`web1` is drained", "`web2` has the weight 0"];
-    await_problem(&scene.lab, "ha1", "service_without_backend", &reasons)?;
-    await_problem(&scene.lab, "ha2", "service_without_backend", &reasons)?;
+    await_problem(&cluster.lab, "ha1", "service_without_backend", &reasons)?;
+    await_problem(&cluster.lab, "ha2", "service_without_backend", &reasons)?;
 
     // `ready --wait` doesn't trust the verdict from before a restart.
-    scene.lab.web("web1")?.stop()?;
+    cluster.lab.web("web1")?.stop()?;
     let mut ready = ha1
         .command()
         .args(["ready", "myweb/web1", "--wait"])
         .spawn()?;
-    await_problem(&scene.lab, "ha1", "backend_down", &["web1"])?;
+    await_problem(&cluster.lab, "ha1", "backend_down", &["web1"])?;
     assert!(ready.try_wait()?.is_none());
-    scene.lab.web("web1")?.start()?;
+    cluster.lab.web("web1")?.start()?;
     assert!(ready.wait()?.success());
-    await_none(&scene.lab, &["ha1", "ha2"])?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
 
     crate::support::reload::force(
         ha1,
         &DEFAULT_CONFIG.with("service.0.listen.0", "192.168.56.96:81"),
     )?;
     crate::support::problems::await_listed(
-        &scene.lab,
+        &cluster.lab,
         "ha1",
         "listen_address_unknown",
         &["192.168.56.69"],
     )?;
-    await_problem(&scene.lab, "ha1", "listener_missing", &["192.168.56.96"])
+    await_problem(&cluster.lab, "ha1", "listener_missing", &["192.168.56.96"])
 }
 
 fn a_node_that_was_never_started_is_missing_until_it_appears(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     lab.node("ha1")?.start()?;
     await_problem(&lab, "ha1", "member_missing", &["`ha2` (192.168.56.22)"])?;
     lab.node("ha2")?.start()?;
@@ -130,7 +132,9 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
     let text = DEFAULT_CONFIG
         .without("cluster.seeds.1")
         .without("cluster.nodes");
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let secret: PathBuf = ha2.secret().with_extension("other");
@@ -170,7 +174,9 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
 
 fn two_machines_with_one_name_report_each_other(sandbox: Sandbox) -> Outcome {
     let text = DEFAULT_CONFIG.without("cluster.nodes");
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     for node in lab.nodes() {
         node.start_with(|command| {
             command
@@ -197,65 +203,72 @@ fn a_check_that_fails_on_one_node_is_named_on_all_with_its_reason(sandbox: Sandb
                  interval = \"200ms\"\nfall = 2\nrise = 1\n";
     let track = toml("{ check = 'disk', weight = -10 }");
     let text = DEFAULT_CONFIG.with_item("vip.0.track.1", track) + check;
-    let scene = Cluster::of(scene::with_file(sandbox, text))?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
-    scene
-        .lab
-        .wait_for("the first result of the check", WAIT_TIMEOUT, || {
-            scene
-                .node("ha1")
-                .is_ok_and(|ha1| ha1.status().unwrap_or_default()["checks"][0]["health"] == "up")
-        })?;
-    let result = scene.node("ha1")?.machine().run_directory().join("result");
+    let cluster = Cluster::of(cluster::with_file(sandbox, text))?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
+    cluster.wait_for("the first result of the check", || {
+        cluster
+            .node("ha1")
+            .is_ok_and(|ha1| ha1.status().unwrap_or_default()["checks"][0]["health"] == "up")
+    })?;
+    let result = cluster
+        .node("ha1")?
+        .machine()
+        .run_directory()
+        .join("result");
     fs::write(&result, "7")?;
     for node in ["ha1", "ha2"] {
         await_problem(
-            &scene.lab,
+            &cluster.lab,
             node,
             "check_fails",
             &["check `disk` fails on `ha1`: exit status 7"],
         )?;
     }
-    let log = scene.node("ha1")?.log_text();
+    let log = cluster.node("ha1")?.log_text();
     assert!(
         log.contains("check.down check=\"disk\" from=\"up\" reason=\"exit status 7\""),
         "{log}"
     );
     fs::write(&result, "0")?;
-    await_none(&scene.lab, &["ha1", "ha2"])
+    await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn a_machine_outside_the_cluster_that_has_the_vip_is_named(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
-    let web1 = scene.lab.machine("web1")?;
+    let cluster = cluster::start(sandbox)?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
+    let web1 = cluster.lab.machine("web1")?;
     web1.add_address(VIP, 32)?;
     let mac = web1.mac().map(|byte| format!("{byte:02x}")).join(":");
     for node in ["ha1", "ha2"] {
-        await_problem(&scene.lab, node, "vip_used_elsewhere", &["`vi_1`", &mac])?;
+        await_problem(&cluster.lab, node, "vip_used_elsewhere", &["`vi_1`", &mac])?;
     }
     web1.remove_address(VIP)?;
-    await_none(&scene.lab, &["ha1", "ha2"])
+    await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn messages_that_arrive_in_one_direction_only_are_reported(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
-    scene.lab.cut("ha2", "ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
+    cluster.lab.cut("ha2", "ha1")?;
     await_problem(
-        &scene.lab,
+        &cluster.lab,
         "ha2",
         "one_way_traffic",
         &["`ha1` receives nothing from `ha2`"],
     )?;
-    await_problem(&scene.lab, "ha1", "member_lost", &["`ha2` is unreachable"])?;
-    scene.lab.heal("ha2", "ha1")?;
-    await_none(&scene.lab, &["ha1", "ha2"])
+    await_problem(
+        &cluster.lab,
+        "ha1",
+        "member_lost",
+        &["`ha2` is unreachable"],
+    )?;
+    cluster.lab.heal("ha2", "ha1")?;
+    await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn a_service_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let text = DEFAULT_CONFIG.with_options("service.0", "max_connections = 6");
-    let lab = scene::with_file(sandbox, text).start()?;
+    let lab = cluster::with_file(sandbox, text).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?.namespace();
     let open =
@@ -278,7 +291,7 @@ fn a_node_without_file_descriptors_reports_itself_and_no_backend(sandbox: Sandbo
     let text = DEFAULT_CONFIG
         .with("service.0.check.interval", "200ms")
         .with("service.0.check.fall", 2);
-    let lab = scene::with_file(sandbox, text).start()?;
+    let lab = cluster::with_file(sandbox, text).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let daemon = lab.node("ha1")?.daemon()?;
     let is_free =
@@ -337,9 +350,9 @@ fn as_user_of<T: Send>(process: Pid, action: impl FnOnce() -> T + Send) -> io::R
 }
 
 fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
     fs::write(
         ha2.config(),
         DEFAULT_CONFIG.renamed("vip.0.interface", "interfaces"),
@@ -347,7 +360,7 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
     ha2.reload()?;
     for node in ["ha1", "ha2"] {
         await_problem(
-            &scene.lab,
+            &cluster.lab,
             node,
             "reload_refused",
             &["`ha2`", "unknown key `interfaces`"],
@@ -355,53 +368,49 @@ fn a_reload_that_one_node_refuses_is_reported_on_all(sandbox: Sandbox) -> Outcom
     }
     fs::write(ha2.config(), DEFAULT_CONFIG)?;
     ha2.reload()?;
-    await_none(&scene.lab, &["ha1", "ha2"])
+    await_none(&cluster.lab, &["ha1", "ha2"])
 }
 
 fn a_backend_with_all_its_connections_in_use_is_full(sandbox: Sandbox) -> Outcome {
     let service = "\n[[service]]\nname = 'db'\nlisten = ['0.0.0.0:81']\ntimeout = { queue = '100ms' }\n\
                    backend = [{ name = 'b1', address = '192.168.56.11:80', max_connections = 1 }]\n";
-    let scene = Cluster::of(scene::with_file(
+    let cluster = Cluster::of(cluster::with_file(
         sandbox,
         format!("{DEFAULT_CONFIG}{service}"),
     ))?;
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let mut clients = Vec::new();
     let is_full =
         |(_, message): &(String, String)| message.contains("`b1` has as many connections as");
-    Ok(scene
-        .lab
-        .wait_for("the status to name the limit", WAIT_TIMEOUT, || {
-            // The first client that is served keeps its connection.
-            if clients.len() < 200 {
-                clients.extend(
-                    ha1.machine()
-                        .namespace()
-                        .within(|| TcpStream::connect("127.0.0.1:81")),
-                );
-            }
-            problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
-        })?)
+    Ok(cluster.wait_for("the status to name the limit", || {
+        // The first client that is served keeps its connection.
+        if clients.len() < 200 {
+            clients.extend(
+                ha1.machine()
+                    .namespace()
+                    .within(|| TcpStream::connect("127.0.0.1:81")),
+            );
+        }
+        problems(ha1).is_ok_and(|problems| problems.iter().any(is_full))
+    })?)
 }
 
 fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.node("ha2")?;
-    await_none(&scene.lab, &["ha2"])?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.node("ha2")?;
+    await_none(&cluster.lab, &["ha2"])?;
     operate(ha2, &["drain", "--node", "ha2"])?;
-    scene.node("ha1")?.kill9_daemon()?;
+    cluster.node("ha1")?.kill9_daemon()?;
     let mut kinds = Vec::new();
-    scene
-        .lab
-        .wait_for("the VIP to be reported", WAIT_TIMEOUT, || {
-            kinds.extend(
-                problems(ha2)
-                    .unwrap_or_default()
-                    .into_iter()
-                    .map(|(kind, _)| kind),
-            );
-            kinds.iter().any(|kind| kind == "vip_without_holder")
-        })?;
+    cluster.wait_for("the VIP to be reported", || {
+        kinds.extend(
+            problems(ha2)
+                .unwrap_or_default()
+                .into_iter()
+                .map(|(kind, _)| kind),
+        );
+        kinds.iter().any(|kind| kind == "vip_without_holder")
+    })?;
     assert!(
         kinds.iter().all(|kind| kind != "node_starting"),
         "{kinds:?}"
@@ -410,7 +419,7 @@ fn a_vip_that_loses_its_holder_soon_after_the_start_has_the_reason(sandbox: Sand
 }
 
 fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).start()?;
+    let lab = cluster::default_cluster(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;

@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 
 use chinthe_lab::Sandbox;
 
+use crate::support::cluster::{self, Cluster, SEED, WAIT_TIMEOUT, file};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::prometheus::{ADMIN, Prometheus, QUICK};
-use crate::support::scene::{self, Cluster, SEED, WAIT_TIMEOUT, file};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(one_active_node_of_five_before_and_after_a_failover),
@@ -24,7 +24,7 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         return Ok(());
     }
     let text = file(&[SEED], "2s", ADMIN);
-    let lab = scene::with_file(sandbox, text).nodes(5).start()?;
+    let lab = cluster::with_file(sandbox, text).nodes(5).start()?;
     let directory = lab.logs().with_file_name("prometheus");
     let targets: Vec<String> = lab
         .nodes()
@@ -38,10 +38,10 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
             targets.join(", ")
         ),
     )?;
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     let sees = |what: &str, query: &str, wanted: f64| {
         let mut last = None;
-        let seen = scene.lab.wait_for(
+        let seen = cluster.lab.wait_for(
             &format!("Prometheus to see {what}"),
             2 * WAIT_TIMEOUT,
             || {
@@ -70,7 +70,7 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
         5.0,
     )?;
 
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     sees(
         "ha2 active",
         "sum(chinthe_vip_active{instance=\"192.168.56.22:7781\"})",
@@ -78,7 +78,7 @@ fn one_active_node_of_five_before_and_after_a_failover(sandbox: Sandbox) -> Outc
     )?;
     sees("four nodes", "count(up == 1)", 4.0)?;
     sees("one active node", "sum(chinthe_vip_active)", 1.0)?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     sees("all five nodes again", "count(up == 1)", 5.0)?;
     sees(
         "ha1 active again",
@@ -94,8 +94,8 @@ fn promtool_accepts_the_metrics(sandbox: Sandbox) -> Outcome {
     if !is_installed("promtool", "prometheus") {
         return Ok(());
     }
-    let scene = crate::support::scene::start(sandbox)?;
-    for node in scene.lab.nodes() {
+    let cluster = crate::support::cluster::start(sandbox)?;
+    for node in cluster.lab.nodes() {
         let mut promtool = Command::new("promtool")
             .args(["check", "metrics"])
             .stdin(Stdio::piped())

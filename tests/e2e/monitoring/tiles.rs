@@ -7,10 +7,10 @@ use chinthe_lab::Sandbox;
 use serde_json::{Value, json};
 
 use crate::monitoring::dashboards::{boards, panels};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::firewall::drop_packets;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(outside the_slowest_takeover_is_one_of_the_range_shown).long(),
@@ -109,8 +109,8 @@ fn the_slowest_takeover_is_one_of_the_range_shown() -> Outcome {
 
 /// No VIP tracks `app` and `db`, so the VIPs stay on the node that has lost their backends.
 fn a_service_is_down_if_only_its_holder_has_no_backend(sandbox: Sandbox) -> Outcome {
-    let stage = Cluster::start_shop(sandbox)?;
-    let (lab, ha1) = (&stage.lab, stage.lab.node("ha1")?);
+    let cluster = Cluster::start_shop(sandbox)?;
+    let (lab, ha1) = (&cluster.lab, cluster.lab.node("ha1")?);
     // Otherwise the VIPs would move to a node that has backends.
     for name in ["ha2", "ha3"] {
         ha1.command()
@@ -126,7 +126,7 @@ fn a_service_is_down_if_only_its_holder_has_no_backend(sandbox: Sandbox) -> Outc
             ha1.metric(&problem).is_ok_and(|value| value.is_some())
         })?;
     }
-    stage.await_metric(r#"chinthe_service_up{service="app"}"#, 1.0)?;
+    cluster.await_metric(r#"chinthe_service_up{service="app"}"#, 1.0)?;
     let mut input = Vec::new();
     for node in lab.nodes() {
         let metrics = node.metrics()?;

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{Lab, LabError, Node, Sandbox, holds_within};
 use serde_json::Value;
 
+use crate::support::cluster::{self, Cluster, FAILOVER, SEED, WAIT_TIMEOUT, file};
 use crate::support::edit::Edit;
 use crate::support::harness::{self, Outcome, Test, endurance, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, FAILOVER, SEED, WAIT_TIMEOUT, file};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(every_node_reports_the_trace_of_the_latest_failover).long(),
@@ -127,7 +127,7 @@ fn read(output: &str) -> Vec<BTreeMap<String, String>> {
 fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
     // The many moves would otherwise be delayed by the damping of failbacks.
     let text = file(&[SEED], "2s", "").with_options("vip.0", "preempt_damping = false");
-    scene::with_file(sandbox, text)
+    cluster::with_file(sandbox, text)
         .nodes(nodes)
         .environment(
             "OTEL_EXPORTER_OTLP_ENDPOINT",
@@ -139,10 +139,10 @@ fn traced(sandbox: Sandbox, nodes: usize) -> Result<Lab, LabError> {
 
 /// The ids of the trace and of its root, in the status of the node that has just taken the VIP over.
 fn latest_trace(
-    scene: &Cluster,
+    cluster: &Cluster,
     holder: &str,
 ) -> Result<(String, String), Box<dyn std::error::Error>> {
-    let status = scene.node(holder)?.status()?;
+    let status = cluster.node(holder)?.status()?;
     let traceparent = status["vips"][0]["traceparent"]
         .as_str()
         .unwrap_or_default();
@@ -199,22 +199,20 @@ fn await_trace(
 /// Works without a collector, from status and events.
 fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outcome {
     let text = file(&[SEED], "2s", "");
-    let lab = scene::with_file(sandbox, text).nodes(3).start()?;
-    let scene = Cluster::watch(lab)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    let (trace, root) = latest_trace(&scene, "ha2")?;
+    let lab = cluster::with_file(sandbox, text).nodes(3).start()?;
+    let cluster = Cluster::watch(lab)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    let (trace, root) = latest_trace(&cluster, "ha2")?;
     for name in ["ha2", "ha3"] {
-        let node = scene.node(name)?;
+        let node = cluster.node(name)?;
         let vip = || {
             node.status()
                 .map(|status| status["vips"][0].clone())
                 .unwrap_or_default()
         };
-        scene
-            .lab
-            .wait_for(&format!("{name} to name the trace"), WAIT_TIMEOUT, || {
-                vip()["traceparent"] == format!("00-{trace}-{root}-01")
-            })?;
+        cluster.wait_for(&format!("{name} to name the trace"), || {
+            vip()["traceparent"] == format!("00-{trace}-{root}-01")
+        })?;
         let events: Value = serde_json::from_str(&node.get("/api/v1/events")?)?;
         let told = events["events"]
             .as_array()
@@ -230,8 +228,8 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     let Some(collector) = Collector::start(&lab.logs().with_file_name("collector"))? else {
         return Ok(());
     };
-    let scene = Cluster::watch(lab)?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    let cluster = Cluster::watch(lab)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     let phases = [
         "failover",
         "detect",
@@ -242,15 +240,20 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     ];
     let of_ha2 = phases.map(|name| (name, "ha2"));
     let crash = [&of_ha2[..], &[("observe", "ha3"), ("observe", "ha4")]].concat();
-    await_trace(&scene.lab, &collector, latest_trace(&scene, "ha2")?, &crash)?;
+    await_trace(
+        &cluster.lab,
+        &collector,
+        latest_trace(&cluster, "ha2")?,
+        &crash,
+    )?;
 
     // An override is a span of the receiving node, with the driver's work as a child.
-    scene
+    cluster
         .node("ha4")?
         .command()
         .args(["drain", "myweb/web1"])
         .succeed()?;
-    let seen = scene.lab.wait_for("the operator's span", WAIT_TIMEOUT, || {
+    let seen = cluster.wait_for("the operator's span", || {
         let spans = collector.spans();
         let of = |name: &str| {
             spans
@@ -265,30 +268,28 @@ fn a_failover_is_one_trace_of_all_nodes(sandbox: Sandbox) -> Outcome {
     seen.inspect_err(|_| eprintln!("{:#?}", collector.spans()))?;
 
     // In a planned move the old holder also has a span. It isn't lost when the daemon stops.
-    scene.moves_to("ha4", |lab| lab.node("ha2")?.terminate())?;
+    cluster.moves_to("ha4", |lab| lab.node("ha2")?.terminate())?;
     let of_ha4 = phases.map(|name| (name, "ha4"));
     let planned = [&of_ha4[..], &[("release", "ha2"), ("observe", "ha3")]].concat();
     await_trace(
-        &scene.lab,
+        &cluster.lab,
         &collector,
-        latest_trace(&scene, "ha4")?,
+        latest_trace(&cluster, "ha4")?,
         &planned,
     )?;
     let counted = |stage: &str| {
         let series = format!("chinthe_trace_spans_total{{stage=\"{stage}\"}}");
-        scene
+        cluster
             .node("ha4")
             .and_then(|node| node.metric(&series))
             .ok()
             .flatten()
             .unwrap_or_default()
     };
-    scene
-        .lab
-        .wait_for("every span to be delivered", WAIT_TIMEOUT, || {
-            counted("ended") > 5.0 && (counted("ended") - counted("delivered")).abs() < 0.5
-        })?;
-    scene.lab.wait_for("the stop's span", WAIT_TIMEOUT, || {
+    cluster.wait_for("every span to be delivered", || {
+        counted("ended") > 5.0 && (counted("ended") - counted("delivered")).abs() < 0.5
+    })?;
+    cluster.wait_for("the stop's span", || {
         collector
             .spans()
             .iter()
@@ -304,7 +305,7 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     let began = Instant::now();
     let whole = endurance()?;
     let silent = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
-    let scene = Cluster::watch(traced(sandbox, 2)?)?;
+    let cluster = Cluster::watch(traced(sandbox, 2)?)?;
     let say = |word: &'static str| {
         move |lab: &Lab| {
             lab.node("ha1")?
@@ -321,21 +322,21 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     let mut longest = Duration::ZERO;
     let mut before = [0.0; 2];
     for round in 0..moves / 2 {
-        let (_, away) = scene.moves_within(FAILOVER, "ha2", say("drain"))?;
-        let (_, home) = scene.moves_within(FAILOVER, "ha1", say("ready"))?;
-        scene.await_home()?;
+        let (_, away) = cluster.moves_within(FAILOVER, "ha2", say("drain"))?;
+        let (_, home) = cluster.moves_within(FAILOVER, "ha1", say("ready"))?;
+        cluster.await_home()?;
         longest = longest.max(away).max(home);
         let turn = began + whole * (round + 1) / (moves / 2);
-        scene
+        cluster
             .lab
             .wait_for("the next move's turn", whole + WAIT_TIMEOUT, || {
                 Instant::now() >= turn
             })?;
         if round == moves / 10 {
-            before = [memory(scene.node("ha1")?)?, memory(scene.node("ha2")?)?];
+            before = [memory(cluster.node("ha1")?)?, memory(cluster.node("ha2")?)?];
         }
     }
-    let after = [memory(scene.node("ha1")?)?, memory(scene.node("ha2")?)?];
+    let after = [memory(cluster.node("ha1")?)?, memory(cluster.node("ha2")?)?];
     eprintln!(
         "{moves} moves in {:?}, the longest {longest:?}; resident bytes {before:?}, then {after:?}",
         began.elapsed()
@@ -343,8 +344,8 @@ fn a_collector_that_never_answers_delays_nothing(sandbox: Sandbox) -> Outcome {
     for (before, after) in before.into_iter().zip(after) {
         assert!(after - before < SPANS_BYTES, "{before} bytes, then {after}");
     }
-    scene.node("ha1")?.terminate()?;
-    let stopped = scene.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
+    cluster.node("ha1")?.terminate()?;
+    let stopped = cluster.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
     assert!(stopped.success(), "{stopped:?}");
     drop(silent);
     Ok(())

@@ -5,11 +5,11 @@ use std::net::TcpListener;
 
 use chinthe_lab::{Node, Sandbox};
 
+use crate::support::cluster::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] =
     &[test_fn!(the_script_and_the_webhook_of_the_guide_report_a_dead_holder).long()];
@@ -45,20 +45,20 @@ fn the_script_and_the_webhook_of_the_guide_report_a_dead_holder(sandbox: Sandbox
     let notify = guide::block(PAGE, SECTION, "toml")
         .with_text("https://alerts.example.test", "http://192.168.56.11:8080");
     let text = DEFAULT_CONFIG.with_options("vip.0", &notify);
-    let lab = scene::with_file(sandbox, text).start()?;
+    let lab = cluster::with_file(sandbox, text).start()?;
     let listen = || TcpListener::bind("192.168.56.11:8080");
     let webhook = lab.machine("web1")?.namespace().within(listen)?;
     webhook.set_nonblocking(true)?;
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     let await_message = |message: &str| {
-        scene.lab.wait_for(message, WAIT_TIMEOUT, || {
+        cluster.wait_for(message, || {
             receive(&webhook).is_some_and(|request| request.contains(message))
         })
     };
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     await_message("ha1 holds vi_1")?;
-    scene.lab.wait_for("a silent script", WAIT_TIMEOUT, || {
+    cluster.wait_for("a silent script", || {
         // ha2 may have held the VIP first, and its command is repeated until it gets an answer.
         receive(&webhook);
         run_script(ha2, 0).is_some_and(|output| output.is_empty())
@@ -68,7 +68,7 @@ fn the_script_and_the_webhook_of_the_guide_report_a_dead_holder(sandbox: Sandbox
     assert!(run_script(ha1, 2).is_some_and(|output| output.starts_with("error: ")));
     ha1.power_off()?;
     await_message("ha2 holds vi_1")?;
-    Ok(scene.lab.wait_for("an alarm", WAIT_TIMEOUT, || {
+    Ok(cluster.wait_for("an alarm", || {
         run_script(ha2, 2).is_some_and(|output| output.contains("no spare node"))
     })?)
 }

@@ -10,11 +10,11 @@ use chinthe_lab::{ConfigSource, SESSIONS_PORT, Sandbox, TARGET_IPV6, holds_withi
 use rustix::process::{Signal, kill_process};
 use socket2::{Domain, Protocol, Socket, Type};
 
+use crate::support::cluster::{self, Cluster, VIP, has_vip};
 use crate::support::firewall::{await_spreading, await_table, nft, save_rules};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::{await_rest, generation};
 use crate::support::reload::tell;
-use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(holding_draining_and_absent_nodes_commit_nothing).rewrites_packets(),
@@ -32,70 +32,68 @@ pub(super) const TESTS: &[Test] = &[
 const LIFETIME: Duration = Duration::from_secs(8);
 
 /// Moves the VIP from ha1 with open connections, which have to outlast `wait`.
-fn drain_during(scene: &Cluster, wait: impl FnOnce() -> Outcome) -> Outcome {
-    let sessions = scene.lab.sessions(2)?;
-    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+fn drain_during(cluster: &Cluster, wait: impl FnOnce() -> Outcome) -> Outcome {
+    let sessions = cluster.lab.sessions(2)?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     wait()?;
-    scene.await_progress(&sessions)?;
+    cluster.await_progress(&sessions)?;
     assert_eq!(sessions.finish().survived, 2);
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn holding_draining_and_absent_nodes_commit_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(
-        scene::default_cluster(sandbox)
+    let cluster = Cluster::of(
+        cluster::default_cluster(sandbox)
             .nodes(3)
             .config(ConfigSource::Proxied),
     )?;
-    drain_during(&scene, || await_rest(&scene.lab, LIFETIME))
+    drain_during(&cluster, || await_rest(&cluster.lab, LIFETIME))
 }
 
 fn nodes_that_all_serve_commit_nothing_and_their_rules_end_with_them(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .config(ConfigSource::AllActive)
         .start()?;
     await_spreading(&lab, &["ha1", "ha2"])?;
-    let scene = Cluster::observed(
-        lab.client(scene::requests_to((VIP, 80)))?,
+    let cluster = Cluster::observed(
+        lab.client(cluster::requests_to((VIP, 80)))?,
         lab.arp_monitor(VIP)?,
         lab,
     );
-    await_rest(&scene.lab, LIFETIME)?;
-    let ha2 = scene.node("ha2")?;
+    await_rest(&cluster.lab, LIFETIME)?;
+    let ha2 = cluster.node("ha2")?;
     assert!(has_vip(ha2.machine()));
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
 
     ha2.stop_both()?;
-    scene
-        .lab
-        .wait_for("the lease to end", WAIT_TIMEOUT, || !has_vip(ha2.machine()))?;
-    scene.assert_one_answerer();
+    cluster.wait_for("the lease to end", || !has_vip(ha2.machine()))?;
+    cluster.assert_one_answerer();
     let since = Instant::now();
     ha2.machine().add_address(VIP, 32)?;
-    let is_visible = || scene.arp_monitor.last_answer("ha2") > Some(since);
-    Ok(scene
+    let is_visible = || cluster.arp_monitor.last_answer("ha2") > Some(since);
+    Ok(cluster
         .lab
         .wait_for("the end of the hiding", LIFETIME, is_visible)?)
 }
 
 fn kernel_forwarding_commits_nothing_for_stray_segments(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
-    let ha1 = scene.lab.machine("ha1")?;
-    await_rest(&scene.lab, Duration::from_secs(3))?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    await_rest(&cluster.lab, Duration::from_secs(3))?;
     let before = generation(ha1)?;
     for (vip, set) in [(IpAddr::from(VIP), "lost4"), (TARGET_IPV6.into(), "lost6")] {
         let target = SocketAddr::new(vip, 0);
         let open = || Socket::new(Domain::for_address(target), Type::RAW, Some(Protocol::TCP));
-        let socket = scene.lab.machine("client")?.namespace().within(open)?;
+        let socket = cluster.lab.machine("client")?.namespace().within(open)?;
         // An ACK from port 5000.
         let segment = [5000, SESSIONS_PORT, 0, 1, 0, 1, 0x5010, 1000, 0, 0].map(u16::to_be_bytes);
         socket.send_to(&segment.concat(), &target.into())?;
-        scene.lab.wait_for("the verdict", WAIT_TIMEOUT, || {
+        cluster.wait_for("the verdict", || {
             nft(ha1, &["list set inet chinthe", set]).is_ok_and(|set| set.contains(" . 5000 . "))
         })?;
     }
-    await_rest(&scene.lab, Duration::from_secs(3))?;
+    await_rest(&cluster.lab, Duration::from_secs(3))?;
     assert_eq!(generation(ha1)?, before);
     for set in ["unknown4", "unknown6"] {
         assert!(!nft(ha1, &["list set inet chinthe", set])?.contains(" . 5000 . "));
@@ -104,14 +102,14 @@ fn kernel_forwarding_commits_nothing_for_stray_segments(sandbox: Sandbox) -> Out
 }
 
 fn transactions_renew_the_rules_if_the_host_drops_the_renewal_packets(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Proxied))?;
     let strict = "table netdev strict { chain first { \
                   type filter hook ingress device lo priority -2000; meta l4proto tcp accept; drop; }; }";
-    for node in scene.lab.nodes() {
+    for node in cluster.lab.nodes() {
         nft(node.machine(), &[strict])?;
     }
-    let ha2 = scene.lab.machine("ha2")?;
-    drain_during(&scene, || {
+    let ha2 = cluster.lab.machine("ha2")?;
+    drain_during(&cluster, || {
         assert!(!holds_within(LIFETIME, || !has_vip(ha2)));
         assert!(nft(ha2, &["list set netdev chinthe held"])?.contains("elements"));
         Ok(())
@@ -123,14 +121,14 @@ fn the_tables_are_repaired_after_lost_events(sandbox: Sandbox) -> Outcome {
         println!("skipped: in a user namespace nft can't load a large set");
         return Ok(());
     }
-    let scene = Cluster::of(
-        scene::default_cluster(sandbox)
+    let cluster = Cluster::of(
+        cluster::default_cluster(sandbox)
             .config(ConfigSource::Kernel)
             .hang_timeout(Duration::from_secs(10)),
     )?;
-    let ha2 = scene.node("ha2")?;
+    let ha2 = cluster.node("ha2")?;
     let machine = ha2.machine();
-    let path = save_rules(&scene.lab, ha2)?;
+    let path = save_rules(&cluster.lab, ha2)?;
     // The events of these elements fill the sockets, so the kernel drops those of `changes`.
     let load_unnoticed = |table: &str, changes: &str| -> Outcome {
         let mut text = format!("table ip {table} {{ set numbers {{ type mark; elements = {{ 0");
@@ -148,10 +146,10 @@ fn the_tables_are_repaired_after_lost_events(sandbox: Sandbox) -> Outcome {
         nft(machine, &["--file", &path])?;
         Ok(send(Signal::CONT)?)
     };
-    await_rest(&scene.lab, Duration::from_secs(3))?;
+    await_rest(&cluster.lab, Duration::from_secs(3))?;
     let before = generation(machine)?;
     load_unnoticed("large1", "")?;
-    await_rest(&scene.lab, Duration::from_secs(1))?;
+    await_rest(&cluster.lab, Duration::from_secs(1))?;
     assert_eq!(
         generation(machine)?,
         before + 1,
@@ -162,13 +160,13 @@ fn the_tables_are_repaired_after_lost_events(sandbox: Sandbox) -> Outcome {
         "large2",
         "delete table inet chinthe_messages; flush set inet chinthe vips4; flush chain netdev chinthe incoming",
     )?;
-    await_table(&scene, ha2, "chinthe_messages")?;
+    await_table(&cluster, ha2, "chinthe_messages")?;
     for (command, content) in [
         ("list set inet chinthe vips4", "elements"),
         ("list chain netdev chinthe incoming", "vmap"),
     ] {
         let is_back = || nft(machine, &[command]).is_ok_and(|text| text.contains(content));
-        scene.lab.wait_for(command, WAIT_TIMEOUT, is_back)?;
+        cluster.wait_for(command, is_back)?;
     }
     Ok(())
 }

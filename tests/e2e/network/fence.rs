@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox, holds_within};
 
+use crate::support::cluster::{self, Cluster, FAILOVER, LEASE, VIP, WAIT_TIMEOUT, has_vip};
 use crate::support::edit::Edit;
 use crate::support::firewall::nft;
 use crate::support::harness::{self, Outcome, Test, test_fn};
@@ -14,7 +15,6 @@ use crate::support::host;
 use crate::support::nftables::{delete_table, has_table};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, FAILOVER, LEASE, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hung_node_is_silent_long_before_its_lease_ends),
@@ -39,118 +39,117 @@ fn is_fenced(lab: &Lab, node: &str) -> Result<bool, LabError> {
 
 /// Waits until the fence is on at both nodes. These tests need a kernel that supports it.
 fn fenced(sandbox: Sandbox) -> Result<Cluster, Box<dyn std::error::Error>> {
-    fenced_as(sandbox, scene::DEFAULT_CONFIG)
+    fenced_as(sandbox, cluster::DEFAULT_CONFIG)
 }
 
 fn fenced_as(sandbox: Sandbox, config: &str) -> Result<Cluster, Box<dyn std::error::Error>> {
-    let scene = Cluster::of(
-        scene::with_short_hang_timeout(sandbox).config(ConfigSource::Text(config.into())),
+    let cluster = Cluster::of(
+        cluster::with_short_hang_timeout(sandbox).config(ConfigSource::Text(config.into())),
     )?;
     for node in ["ha1", "ha2"] {
-        scene.lab.wait_for("the fence", WAIT_TIMEOUT, || {
-            is_fenced(&scene.lab, node).unwrap_or(false)
+        cluster.wait_for("the fence", || {
+            is_fenced(&cluster.lab, node).unwrap_or(false)
         })?;
-        assert!(has_table(scene.lab.machine(node)?)?);
+        assert!(has_table(cluster.lab.machine(node)?)?);
     }
-    Ok(scene)
+    Ok(cluster)
 }
 
 /// The time from `began` to the machine's last answer.
-fn silent_after(scene: &Cluster, machine: &str, began: Instant) -> Duration {
-    let last = scene.arp_monitor.last_answer(machine);
+fn silent_after(cluster: &Cluster, machine: &str, began: Instant) -> Duration {
+    let last = cluster.arp_monitor.last_answer(machine);
     last.map_or(Duration::ZERO, |last| last.saturating_duration_since(began))
 }
 
 fn a_hung_node_is_silent_long_before_its_lease_ends(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let (began, _) = scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
-    let silent = silent_after(&scene, "ha1", began);
+    let cluster = fenced(sandbox)?;
+    let (began, _) = cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    let silent = silent_after(&cluster, "ha1", began);
     eprintln!("ha1 answered for another {silent:?}");
     assert!(silent < FAILOVER);
     assert!(
-        has_vip(scene.lab.machine("ha1")?),
+        has_vip(cluster.lab.machine("ha1")?),
         "its kernel has the address still, and says nothing"
     );
     // Other traffic is not blocked: the kernel still accepts connections for the frozen daemon.
-    let door = SocketAddr::from((scene.lab.machine("ha1")?.address(), 80));
-    let reached = scene
+    let door = SocketAddr::from((cluster.lab.machine("ha1")?.address(), 80));
+    let reached = cluster
         .lab
         .machine("client")?
         .namespace()
         .within(move || TcpStream::connect_timeout(&door, WAIT_TIMEOUT));
     assert!(reached.is_ok(), "{reached:?}");
-    scene.lab.wait_for("the lease to end", WAIT_TIMEOUT, || {
-        scene
+    cluster.wait_for("the lease to end", || {
+        cluster
             .lab
             .machine("ha1")
             .is_ok_and(|machine| !has_vip(machine))
     })?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_short_hang_has_no_effect(sandbox: Sandbox) -> Outcome {
     // The VIP returns each time.
-    let config = scene::DEFAULT_CONFIG.with_options("vip.0", "preempt_damping = false");
-    let scene = fenced_as(sandbox, &config)?;
+    let config = cluster::DEFAULT_CONFIG.with_options("vip.0", "preempt_damping = false");
+    let cluster = fenced_as(sandbox, &config)?;
     for millis in [50, 250, 400, 1000] {
-        scene.node("ha1")?.stop_both()?;
+        cluster.node("ha1")?.stop_both()?;
         // There is no condition to wait for, only a time.
         holds_within(Duration::from_millis(millis), || false);
-        scene.node("ha1")?.cont()?;
-        scene.await_home()?;
+        cluster.node("ha1")?.cont()?;
+        cluster.await_home()?;
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn without_the_table_the_lease_ends_the_vip_of_a_hung_node(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    scene.moves_within(LEASE, "ha2", |lab| {
+    let cluster = fenced(sandbox)?;
+    cluster.moves_within(LEASE, "ha2", |lab| {
         lab.node("ha1")?.stop_both()?;
         delete(lab, "ha1")
     })?;
-    assert!(!has_vip(scene.lab.machine("ha1")?), "its lease has run out");
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    assert!(
+        !has_vip(cluster.lab.machine("ha1")?),
+        "its lease has run out"
+    );
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_flushed_table_is_restored(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let machine = scene.lab.machine("ha1")?;
+    let cluster = fenced(sandbox)?;
+    let machine = cluster.lab.machine("ha1")?;
     delete_table(machine)?;
-    scene
-        .lab
-        .wait_for("the table to be back", WAIT_TIMEOUT, || {
-            has_table(machine).unwrap_or(false)
-        })?;
-    assert!(is_fenced(&scene.lab, "ha1")?);
-    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
-    let (began, _) = scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    cluster.wait_for("the table to be back", || {
+        has_table(machine).unwrap_or(false)
+    })?;
+    assert!(is_fenced(&cluster.lab, "ha1")?);
+    assert_eq!(cluster.arp_monitor.holder().as_deref(), Some("ha1"));
+    let (began, _) = cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     assert!(
-        silent_after(&scene, "ha1", began) < FAILOVER,
+        silent_after(&cluster, "ha1", began) < FAILOVER,
         "and it is as good as the first"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_repeatedly_removed_table_is_no_longer_restored(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let machine = scene.lab.machine("ha1")?;
+    let cluster = fenced(sandbox)?;
+    let machine = cluster.lab.machine("ha1")?;
     for _ in 0..3 {
-        scene.lab.wait_for("the table", WAIT_TIMEOUT, || {
-            has_table(machine).unwrap_or(false)
-        })?;
+        cluster.wait_for("the table", || has_table(machine).unwrap_or(false))?;
         delete_table(machine)?;
     }
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let mut status = serde_json::Value::Null;
-    scene.lab.wait_for("ha1 to give it up", WAIT_TIMEOUT, || {
+    cluster.wait_for("ha1 to give it up", || {
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "off"
     })?;
@@ -158,8 +157,12 @@ fn a_repeatedly_removed_table_is_no_longer_restored(sandbox: Sandbox) -> Outcome
         .as_str()
         .unwrap_or_default();
     assert!(why.contains("again and again"), "{status}");
-    assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"), "the VIP stays");
-    scene.assert_one_answerer();
+    assert_eq!(
+        cluster::holder(ha1).as_deref(),
+        Some("ha1"),
+        "the VIP stays"
+    );
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -167,7 +170,9 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
     if !harness::is_installed("nft", "nftables") {
         return Ok(());
     }
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let rules = "add table ip strict; \
         add chain ip strict output { type filter hook output priority 0; }; \
         add rule ip strict output udp dport 7781 drop";
@@ -216,8 +221,8 @@ fn a_firewall_that_stops_the_beacons_stops_the_fence_and_not_the_vip(sandbox: Sa
 }
 
 fn a_resignation_that_the_guard_cannot_send_is_counted(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = fenced(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let failures = || {
         ha1.metric("chinthe_peer_send_failures_total")
             .ok()
@@ -228,15 +233,13 @@ fn a_resignation_that_the_guard_cannot_send_is_counted(sandbox: Sandbox) -> Outc
     // The daemon sends from port 7780, and the guard from other ones.
     let filter = "table ip strict { chain output { type filter hook output priority 0; udp sport != 7780 udp dport 7780 drop; }; }";
     nft(ha1.machine(), &[filter])?;
-    scene.moves_to("ha2", |_| ha1.stop_daemon())?;
+    cluster.moves_to("ha2", |_| ha1.stop_daemon())?;
     ha1.cont()?;
-    Ok(scene
-        .lab
-        .wait_for("the count", WAIT_TIMEOUT, || failures() > before)?)
+    Ok(cluster.wait_for("the count", || failures() > before)?)
 }
 
 fn the_snat_of_a_router_changes_no_message_between_the_nodes(sandbox: Sandbox) -> Outcome {
-    let lab = scene::with_short_hang_timeout(sandbox)
+    let lab = cluster::with_short_hang_timeout(sandbox)
         .without_daemons()
         .start()?;
     let snat = "table ip router { chain out { type nat hook postrouting priority srcnat; \
@@ -245,100 +248,86 @@ fn the_snat_of_a_router_changes_no_message_between_the_nodes(sandbox: Sandbox) -
         node.machine().command("nft").arg(snat).succeed()?;
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
-    let transitions = scene::transitions(scene.node("ha1")?)?;
+    let cluster = Cluster::watch(lab)?;
+    let transitions = cluster::transitions(cluster.node("ha1")?)?;
     // Without beacons the fence would block the VIP in this time.
-    let has_moved = || scene.arp_monitor.holder().as_deref() != Some("ha1");
+    let has_moved = || cluster.arp_monitor.holder().as_deref() != Some("ha1");
     assert!(!holds_within(Duration::from_secs(2), has_moved));
-    assert!(scene::transitions(scene.node("ha1")?)? <= transitions);
-    assert!(is_fenced(&scene.lab, "ha1")?);
+    assert!(cluster::transitions(cluster.node("ha1")?)? <= transitions);
+    assert!(is_fenced(&cluster.lab, "ha1")?);
     Ok(())
 }
 
 fn a_stop_leaves_no_table(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = fenced(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     ha1.terminate()?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
     assert!(!has_table(ha1.machine())?);
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
     ha2.kill9_daemon()?;
-    scene
-        .lab
-        .wait_for("the guard to take the table down", WAIT_TIMEOUT, || {
-            has_table(ha2.machine()).is_ok_and(|there| !there)
-        })?;
-    scene.assert_one_answerer();
+    cluster.wait_for("the guard to take the table down", || {
+        has_table(ha2.machine()).is_ok_and(|there| !there)
+    })?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn the_table_has_no_effect_after_a_crash(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    scene.node("ha2")?.terminate()?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = fenced(sandbox)?;
+    cluster.node("ha2")?.terminate()?;
+    let ha1 = cluster.node("ha1")?;
     ha1.kill9_both()?;
     assert!(
         has_table(ha1.machine())?,
         "a killed daemon leaves its table"
     );
-    scene
-        .lab
-        .wait_for("the lease to end", WAIT_TIMEOUT, || !has_vip(ha1.machine()))?;
+    cluster.wait_for("the lease to end", || !has_vip(ha1.machine()))?;
     let silent_since = Instant::now();
     ha1.machine().add_address(VIP, 32)?;
-    scene
-        .lab
-        .wait_for("the address to be of use again", WAIT_TIMEOUT, || {
-            scene
-                .arp_monitor
-                .last_answer("ha1")
-                .is_some_and(|at| at > silent_since)
-        })?;
+    cluster.wait_for("the address to be of use again", || {
+        cluster
+            .arp_monitor
+            .last_answer("ha1")
+            .is_some_and(|at| at > silent_since)
+    })?;
     assert!(has_table(ha1.machine())?);
     Ok(())
 }
 
 fn another_interface_never_answers_for_the_vip(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
+    let cluster = fenced(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
     // The strict filter would prevent the answers without the fence.
     host::set(ha1, "ipv4/conf/all/rp_filter", "0")?;
     ha1.add_interface("eth2")?;
     // By default, Linux answers ARP for all its addresses on all interfaces.
-    let asked = scene.arp_monitor.requests();
-    scene
-        .lab
-        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
-            scene.arp_monitor.requests() >= asked + 50
-        })?;
+    let asked = cluster.arp_monitor.requests();
+    cluster.wait_for("fifty more questions", || {
+        cluster.arp_monitor.requests() >= asked + 50
+    })?;
     let since = Instant::now();
-    scene
-        .lab
-        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
-            scene.arp_monitor.requests() >= asked + 100
-        })?;
-    let answerers: Vec<String> = scene.arp_monitor.answerers(since).into_iter().collect();
+    cluster.wait_for("fifty more questions", || {
+        cluster.arp_monitor.requests() >= asked + 100
+    })?;
+    let answerers: Vec<String> = cluster.arp_monitor.answerers(since).into_iter().collect();
     assert_eq!(answerers, ["ha1"]);
     // Check that nothing else prevents these answers.
     for _ in 0..3 {
-        scene.lab.wait_for("the table", WAIT_TIMEOUT, || {
-            has_table(ha1).unwrap_or(false)
-        })?;
+        cluster.wait_for("the table", || has_table(ha1).unwrap_or(false))?;
         delete_table(ha1)?;
     }
-    scene
-        .lab
-        .wait_for("eth2 to answer, too", WAIT_TIMEOUT, || {
-            scene.arp_monitor.answerers(since).len() == 2
-        })?;
+    cluster.wait_for("eth2 to answer, too", || {
+        cluster.arp_monitor.answerers(since).len() == 2
+    })?;
     Ok(())
 }
 
 fn the_holder_finds_a_client_on_its_second_network(sandbox: Sandbox) -> Outcome {
-    let scene = fenced(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
-    let client = scene.lab.machine("web2")?;
+    let cluster = fenced(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    let client = cluster.lab.machine("web2")?;
     ha1.add_second_network("eth2", [10, 5, 0, 1].into())?;
     client.add_second_network("eth2", [10, 5, 0, 2].into())?;
     let route = format!("route add {VIP} via 10.5.0.1");

@@ -6,15 +6,15 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
 use chinthe_lab::{Lab, Machine, Sandbox};
 
+use crate::support::cluster::{
+    self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_address, has_vip,
+};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{
-    self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_address, has_vip,
-};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay).long(),
@@ -45,7 +45,9 @@ fn await_removal(lab: &Lab, node: &str) -> Outcome {
 fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha2 = lab.machine("ha2")?;
     // The kernel removes the other addresses of a subnet together with the first one.
     ha2.remove_address(ha2.address())?;
@@ -54,37 +56,33 @@ fn a_vip_that_was_left_on_a_backup_is_removed_and_its_other_addresses_stay(
     lab.node("ha1")?.start()?;
     lab.node("ha2")?.start()?;
     await_removal(&lab, "ha2")?;
-    let scene = Cluster::watch(lab)?;
-    let ha2 = scene.lab.machine("ha2")?;
+    let cluster = Cluster::watch(lab)?;
+    let ha2 = cluster.lab.machine("ha2")?;
     assert!(!has_vip(ha2));
     assert!(has_address(ha2, ha2.address().into()));
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    scene.assert_one_answerer();
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_vip_that_is_added_to_a_backup_is_removed(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.lab.machine("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.lab.machine("ha2")?;
     add_vip(ha2)?;
-    await_removal(&scene.lab, "ha2")?;
+    await_removal(&cluster.lab, "ha2")?;
     assert!(!has_vip(ha2));
-    scene.await_home()?;
+    cluster.await_home()?;
     add_vip(ha2)?;
-    scene.lab.wait_for(
-        "the other node to report it as a problem",
-        WAIT_TIMEOUT,
-        || {
-            let status = scene
-                .node("ha1")
-                .and_then(chinthe_lab::Node::status)
-                .unwrap_or_default();
-            let problems = status["problems"].as_array().cloned().unwrap_or_default();
-            problems
-                .iter()
-                .any(|problem| problem["kind"] == "vip_address_added")
-        },
-    )?;
+    cluster.wait_for("the other node to report it as a problem", || {
+        let status = cluster
+            .node("ha1")
+            .and_then(chinthe_lab::Node::status)
+            .unwrap_or_default();
+        let problems = status["problems"].as_array().cloned().unwrap_or_default();
+        problems
+            .iter()
+            .any(|problem| problem["kind"] == "vip_address_added")
+    })?;
     assert!(!has_vip(ha2));
     Ok(())
 }
@@ -100,7 +98,9 @@ fn echo(client: &mut TcpStream, server: &mut TcpStream) -> Result<(), Box<dyn Er
 }
 
 fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.machine("ha1")?;
     add_vip(ha1)?;
     host::open(lab.node("ha1")?, &["tcp dport 9000".into()])?;
@@ -117,28 +117,28 @@ fn connections_continue_when_a_node_takes_a_vip_that_was_left_on_it(sandbox: San
     echo(&mut client, &mut server)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
     await_removal(&lab, "ha1")?;
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     echo(&mut client, &mut server)?;
     // The stop would wait for the connection.
     drop((client, server));
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    scene.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
-    assert!(!has_vip(scene.lab.machine("ha1")?));
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
+    cluster.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
+    assert!(!has_vip(cluster.lab.machine("ha1")?));
     Ok(())
 }
 
 fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
     let vip = Ipv4Addr::new(203, 0, 113, 10);
     let config = DEFAULT_CONFIG.with("vip.0.address", format!("{vip}/24"));
-    let lab = scene::with_file(sandbox, config)
+    let lab = cluster::with_file(sandbox, config)
         .without_daemons()
         .start()?;
     lab.machine("client")?.add_address([203, 0, 113, 50], 24)?;
     lab.machine("monitor")?.add_address([203, 0, 113, 51], 24)?;
     lab.nodes().iter().try_for_each(chinthe_lab::Node::start)?;
-    let scene = Cluster::watch_at(lab, (vip, 80).into())?;
+    let cluster = Cluster::watch_at(lab, (vip, 80).into())?;
     let has_route = |node: &str| -> Result<bool, Box<dyn Error>> {
-        let output = scene
+        let output = cluster
             .lab
             .machine(node)?
             .command("ip")
@@ -147,8 +147,8 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
         Ok(!output.is_empty())
     };
     assert!(has_route("ha1")? && !has_route("ha2")?);
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    scene.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
+    cluster.node("ha1")?.wait_exit(WAIT_TIMEOUT)?;
     assert!(
         has_route("ha2")? && !has_route("ha1")?,
         "the route moves with the VIP"
@@ -158,7 +158,7 @@ fn a_vip_brings_the_route_to_its_subnet(sandbox: Sandbox) -> Outcome {
 
 fn a_vip_whose_subnet_no_node_knows_is_noted(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG.with("vip.0.address", "203.0.113.10");
-    let lab = scene::with_file(sandbox, config).start()?;
+    let lab = cluster::with_file(sandbox, config).start()?;
     await_listed(
         &lab,
         "ha2",

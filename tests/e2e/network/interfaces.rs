@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use chinthe_lab::{LabError, Sandbox, holds_within};
 
+use crate::support::cluster::{
+    self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, has_vip, sum,
+};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{
-    self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, has_vip, sum,
-};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nodes_hold_the_vip_on_an_interface_that_was_created_again),
@@ -28,94 +28,92 @@ pub(super) const TESTS: &[Test] = &[
 const INTERFACE: &str = "eth1";
 
 fn nodes_hold_the_vip_on_an_interface_that_was_created_again(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::with_short_hang_timeout(sandbox))?;
-    let ha1 = scene.lab.machine("ha1")?;
-    let ha2 = scene.lab.machine("ha2")?;
+    let cluster = Cluster::of(cluster::with_short_hang_timeout(sandbox))?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    let ha2 = cluster.lab.machine("ha2")?;
     // The holder's interface.
-    scene.moves_to("ha2", |_| ha1.remove_interface())?;
-    scene.moves_to("ha1", |_| ha1.restore_interface())?;
-    scene.await_home()?;
+    cluster.moves_to("ha2", |_| ha1.remove_interface())?;
+    cluster.moves_to("ha1", |_| ha1.restore_interface())?;
+    cluster.await_home()?;
     // The backup's interface.
     ha2.remove_interface()?;
     ha2.restore_interface()?;
-    scene.await_home()?;
-    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
-    scene.assert_one_answerer();
+    cluster.await_home()?;
+    cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
-    scene.moves_to("ha2", |_| ha1.rename_interface(INTERFACE, "old"))?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    cluster.moves_to("ha2", |_| ha1.rename_interface(INTERFACE, "old"))?;
     let addresses = ha1
         .command("ip")
         .args(["address", "show", "dev", "old"])
         .succeed()?;
     assert!(
-        !addresses.contains(&scene::VIP.to_string()),
+        !addresses.contains(&cluster::VIP.to_string()),
         "the renamed interface has lost the VIP"
     );
-    scene
-        .lab
-        .wait_for("the end of the draining", WAIT_TIMEOUT, || !has_vip(ha1))?;
-    scene.moves_to("ha1", |_| ha1.rename_interface("old", INTERFACE))?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster.wait_for("the end of the draining", || !has_vip(ha1))?;
+    cluster.moves_to("ha1", |_| ha1.rename_interface("old", INTERFACE))?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_new_mac_address_is_announced_at_once(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
     let mac = [0x02, 0, 0, 0, 0, 0x77];
     // Without an announcement the client would send to the old one for many seconds.
-    scene.moves_to("02:00:00:00:00:77", |_| ha1.set_mac(mac))?;
+    cluster.moves_to("02:00:00:00:00:77", |_| ha1.set_mac(mac))?;
     assert!(has_vip(ha1));
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     Ok(())
 }
 
 fn a_node_without_its_own_address_hands_over_until_it_is_back(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
-    scene.moves_to("ha2", |_| {
-        ha1.remove_address(scene::VIP)?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    cluster.moves_to("ha2", |_| {
+        ha1.remove_address(cluster::VIP)?;
         ha1.remove_address(ha1.address())
     })?;
-    scene::assert_released(&scene.lab, ha1)?;
-    scene.moves_to("ha1", |_| ha1.add_address(ha1.address(), 24))?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster::assert_released(&cluster.lab, ha1)?;
+    cluster.moves_to("ha1", |_| ha1.add_address(ha1.address(), 24))?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn the_vip_stays_when_the_own_address_is_set_again_at_once(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let machine = ha1.machine();
-    let before = scene::transitions(ha1)?;
+    let before = cluster::transitions(ha1)?;
     for _ in 0..5 {
         machine.remove_address(machine.address())?;
         machine.add_address(machine.address(), 24)?;
     }
     // Longer than the loss of an address may last.
     holds_within(Duration::from_secs(1), || false);
-    let after = scene::transitions(ha1)?;
+    let after = cluster::transitions(ha1)?;
     assert!(
         (after - before).abs() < f64::EPSILON,
         "{} transitions",
         after - before
     );
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.lab.machine("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.lab.machine("ha2")?;
     let sees_ha2_at = |address: Ipv4Addr| {
         let status = ha1.status().unwrap_or_default();
         let members = status["members"].as_array().cloned().unwrap_or_default();
@@ -128,27 +126,21 @@ fn a_node_whose_address_was_replaced_stays_a_member(sandbox: Sandbox) -> Outcome
     let other = Ipv4Addr::new(192, 168, 56, 32);
     ha2.remove_address(ha2.address())?;
     ha2.add_address(other, 24)?;
-    scene
-        .lab
-        .wait_for("ha1 to see ha2 at its new address", WAIT_TIMEOUT, || {
-            sees_ha2_at(other)
-        })?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
+    cluster.wait_for("ha1 to see ha2 at its new address", || sees_ha2_at(other))?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
     // The configured address comes back.
-    scene.moves_to("ha1", |_| ha1.start())?;
+    cluster.moves_to("ha1", |_| ha1.start())?;
     ha2.add_address(ha2.address(), 24)?;
-    scene
-        .lab
-        .wait_for("ha1 to see ha2 at its old address", WAIT_TIMEOUT, || {
-            sees_ha2_at(ha2.address())
-        })?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster.wait_for("ha1 to see ha2 at its old address", || {
+        sees_ha2_at(ha2.address())
+    })?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_node_ends_to_get_its_name_when_its_address_arrives(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -178,23 +170,23 @@ const IPV6_VIP: Ipv6Addr = Ipv6Addr::new(0xfd56, 0, 0, 0, 0, 0, 0, 0x69);
 /// A VIP with an IPv4 and an IPv6 address.
 fn start_with_both(sandbox: Sandbox) -> Result<Cluster, LabError> {
     let text = DEFAULT_CONFIG.with_addresses(&format!("'192.168.56.69', '{IPV6_VIP}'"));
-    Cluster::of(scene::with_file(sandbox, text))
+    Cluster::of(cluster::with_file(sandbox, text))
 }
 
 fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
-    let scene = start_with_both(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
-    let ha2 = scene.lab.machine("ha2")?;
+    let cluster = start_with_both(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    let ha2 = cluster.lab.machine("ha2")?;
     ha2.set_ipv6(false)?;
     await_problem(
-        &scene.lab,
+        &cluster.lab,
         "ha1",
         "interface_unusable",
         &["`ha2` can't hold all of `vi_1`"],
     )?;
     ha1.set_ipv6(false)?;
     await_problem(
-        &scene.lab,
+        &cluster.lab,
         "ha2",
         "interface_unusable",
         &["`ha1` can't hold all of `vi_1`"],
@@ -202,24 +194,22 @@ fn ipv4_clients_are_served_when_no_node_has_ipv6(sandbox: Sandbox) -> Outcome {
     holds_within(Duration::from_secs(2), || !has_vip(ha1) && !has_vip(ha2));
     assert!(has_vip(ha1) || has_vip(ha2), "no node has the IPv4 address");
     // The first node that can have both addresses again gets the VIP.
-    scene.moves_to("ha2", |_| {
+    cluster.moves_to("ha2", |_| {
         ha2.set_ipv6(true)?;
         ha2.add_address(ha2.ipv6(), 64)
     })?;
-    scene
-        .lab
-        .wait_for("ha2 to have the IPv6 address", WAIT_TIMEOUT, || {
-            has_address(ha2, IPV6_VIP.into())
-        })?;
-    scene.assert_one_answerer();
+    cluster.wait_for("ha2 to have the IPv6 address", || {
+        has_address(ha2, IPV6_VIP.into())
+    })?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> Outcome {
-    let scene = start_with_both(sandbox)?;
-    let node = scene.node("ha1")?;
-    let machine = scene.lab.machine("ha1")?;
-    scene.moves_to("ha2", |_| machine.set_ipv6(false))?;
+    let cluster = start_with_both(sandbox)?;
+    let node = cluster.node("ha1")?;
+    let machine = cluster.lab.machine("ha1")?;
+    cluster.moves_to("ha2", |_| machine.set_ipv6(false))?;
     let refused = || {
         sum(
             node,
@@ -227,20 +217,18 @@ fn a_node_without_ipv6_leaves_an_ipv6_vip_to_the_other_one(sandbox: Sandbox) -> 
             &["cause=\"address_refused\""],
         )
     };
-    scene
-        .lab
-        .wait_for("the reason to be counted", WAIT_TIMEOUT, || {
-            refused().is_ok_and(|count| count >= 1.0)
-        })?;
+    cluster.wait_for("the reason to be counted", || {
+        refused().is_ok_and(|count| count >= 1.0)
+    })?;
     // ha1 has the higher priority and doesn't try to take the VIP.
     holds_within(Duration::from_secs(3), || {
-        scene.arp_monitor.holder().as_deref() != Some("ha2")
+        cluster.arp_monitor.holder().as_deref() != Some("ha2")
     });
-    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha2"));
-    scene.moves_to("ha1", |_| {
+    assert_eq!(cluster.arp_monitor.holder().as_deref(), Some("ha2"));
+    cluster.moves_to("ha1", |_| {
         machine.set_ipv6(true)?;
         machine.add_address(machine.ipv6(), 64)
     })?;
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }

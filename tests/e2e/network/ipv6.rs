@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use chinthe_lab::{ConfigSource, Lab, LabError, Sandbox};
 
+use crate::support::cluster::{
+    self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, sum,
+};
 use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{
-    self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, sum,
-};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_moves_whatever_happens_to_its_holder_and_comes_home),
@@ -35,60 +35,58 @@ fn with_addresses(addresses: &str) -> ConfigSource {
 }
 
 fn start(sandbox: Sandbox) -> Result<Cluster, LabError> {
-    let lab = scene::with_short_hang_timeout(sandbox)
+    let lab = cluster::with_short_hang_timeout(sandbox)
         .config(with_addresses("\"fd56::69/64\""))
         .start()?;
     Cluster::watch_at(lab, target())
 }
 
-fn comes_home(scene: &Cluster, bring_back: impl FnOnce(&Lab) -> Result<(), LabError>) -> Outcome {
-    scene.moves_to("ha1", bring_back)?;
-    scene.await_home()?;
-    let ha2 = scene.lab.machine("ha2")?;
-    scene.await_drained()?;
+fn comes_home(cluster: &Cluster, bring_back: impl FnOnce(&Lab) -> Result<(), LabError>) -> Outcome {
+    cluster.moves_to("ha1", bring_back)?;
+    cluster.await_home()?;
+    let ha2 = cluster.lab.machine("ha2")?;
+    cluster.await_drained()?;
     assert!(!has_address(ha2, VIP.into()));
     Ok(())
 }
 
 fn a_vip_moves_whatever_happens_to_its_holder_and_comes_home(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
-    assert!(has_address(ha1, VIP.into()) && scene.arp_monitor.announcements("ha1") > 0);
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    assert!(has_address(ha1, VIP.into()) && cluster.arp_monitor.announcements("ha1") > 0);
     assert!(
         sum(
-            scene.node("ha1")?,
+            cluster.node("ha1")?,
             "chinthe_vip_announcements_total",
             &["kind=\"na\""]
         )? > 0.0
     );
 
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
-    comes_home(&scene, |lab| lab.node("ha1")?.start())?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    comes_home(&scene, |lab| lab.node("ha1")?.start())?;
-    scene.moves_to("ha2", |lab| lab.machine("ha1")?.unplug())?;
-    comes_home(&scene, |lab| lab.machine("ha1")?.plug())?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
-    comes_home(&scene, |lab| lab.node("ha1")?.power_on())?;
-    scene.assert_one_answerer();
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.terminate())?;
+    comes_home(&cluster, |lab| lab.node("ha1")?.start())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    comes_home(&cluster, |lab| lab.node("ha1")?.start())?;
+    cluster.moves_to("ha2", |lab| lab.machine("ha1")?.unplug())?;
+    comes_home(&cluster, |lab| lab.machine("ha1")?.plug())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    comes_home(&cluster, |lab| lab.node("ha1")?.power_on())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_node_that_hangs_as_a_whole_is_fenced(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    let ha1 = scene.lab.machine("ha1")?;
-    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    let cluster = start(sandbox)?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     assert!(
         has_address(ha1, VIP.into()),
         "its kernel has the address still, and says nothing"
     );
-    scene.lab.wait_for("its lease to end", WAIT_TIMEOUT, || {
-        !has_address(ha1, VIP.into())
-    })?;
-    comes_home(&scene, |lab| lab.node("ha1")?.cont())?;
-    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
-    comes_home(&scene, |lab| lab.node("ha1")?.start())?;
-    scene.assert_one_answerer();
+    cluster.wait_for("its lease to end", || !has_address(ha1, VIP.into()))?;
+    comes_home(&cluster, |lab| lab.node("ha1")?.cont())?;
+    cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.kill9_both())?;
+    comes_home(&cluster, |lab| lab.node("ha1")?.start())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -96,42 +94,36 @@ fn two_addresses_of_one_vip_move_together(sandbox: Sandbox) -> Outcome {
     let page = include_str!("../../../config/guide/network.md");
     let example = guide::block(page, "## A pair with IPv4 and IPv6", "toml");
     let config = ConfigSource::Text(example.with_text("2001:db8::", "fd56::"));
-    let lab = scene::with_short_hang_timeout(sandbox)
+    let lab = cluster::with_short_hang_timeout(sandbox)
         .config(config)
         .start()?;
     let other = (
         lab.arp_monitor(VIP)?,
-        lab.client(scene::requests_to(target()))?,
+        lab.client(cluster::requests_to(target()))?,
     );
-    let scene = Cluster::watch(lab)?;
+    let cluster = Cluster::watch(lab)?;
     let follows = |to: &str| -> Outcome {
-        scene
-            .lab
-            .wait_for("the other address to follow", WAIT_TIMEOUT, || {
-                other.0.holder().as_deref() == Some(to)
-            })?;
+        cluster.wait_for("the other address to follow", || {
+            other.0.holder().as_deref() == Some(to)
+        })?;
         let since = Instant::now();
-        scene
-            .lab
-            .wait_for("its client to be served", WAIT_TIMEOUT, || {
-                other.1.answered_since(since)
-            })?;
+        cluster.wait_for("its client to be served", || other.1.answered_since(since))?;
         Ok(())
     };
     follows("ha1")?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     follows("ha2")?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
     follows("ha1")?;
-    scene.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    cluster.moves_within(FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
     follows("ha2")?;
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     assert_eq!(other.0.double_answers(), 0, "{:?}", other.0.doubles());
     Ok(())
 }
 
 fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcome {
-    let builder = scene::default_cluster(sandbox)
+    let builder = cluster::default_cluster(sandbox)
         .config(with_addresses("\"fd56::69/64\""))
         .without_daemons();
     let lab = builder.start()?;
@@ -171,22 +163,18 @@ fn an_address_that_is_in_use_elsewhere_is_left_alone(sandbox: Sandbox) -> Outcom
 }
 
 fn another_interface_never_says_that_the_vip_is_there(sandbox: Sandbox) -> Outcome {
-    let scene = start(sandbox)?;
-    scene.lab.machine("ha1")?.add_interface("eth2")?;
-    let asked = scene.arp_monitor.requests();
-    scene
-        .lab
-        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
-            scene.arp_monitor.requests() >= asked + 50
-        })?;
+    let cluster = start(sandbox)?;
+    cluster.lab.machine("ha1")?.add_interface("eth2")?;
+    let asked = cluster.arp_monitor.requests();
+    cluster.wait_for("fifty more questions", || {
+        cluster.arp_monitor.requests() >= asked + 50
+    })?;
     let since = Instant::now();
-    scene
-        .lab
-        .wait_for("fifty more questions", WAIT_TIMEOUT, || {
-            scene.arp_monitor.requests() >= asked + 100
-        })?;
-    let answerers = scene.arp_monitor.answerers(since);
+    cluster.wait_for("fifty more questions", || {
+        cluster.arp_monitor.requests() >= asked + 100
+    })?;
+    let answerers = cluster.arp_monitor.answerers(since);
     assert_eq!(answerers.into_iter().collect::<Vec<_>>(), ["ha1"]);
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }

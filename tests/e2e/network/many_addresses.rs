@@ -8,11 +8,11 @@ use chinthe_lab::{ConfigSource, Machine, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::nftables::has_table;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_vip_with_500_addresses_is_fenced_on_1000_interfaces).heavy(),
@@ -65,7 +65,7 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
         (0..499).map(|number| format!(", \"10.1.{}.{}\"", number / 200, 1 + number % 200));
     let addresses = format!("\"192.168.56.69\"{}", addresses.collect::<String>());
     let config = DEFAULT_CONFIG.with_addresses(&addresses);
-    let lab = scene::with_short_hang_timeout(sandbox)
+    let lab = cluster::with_short_hang_timeout(sandbox)
         .config(ConfigSource::Text(config))
         .without_daemons()
         .start()?;
@@ -73,16 +73,16 @@ fn a_vip_with_500_addresses_is_fenced_on_1000_interfaces(sandbox: Sandbox) -> Ou
         add_interfaces(node.machine(), 1000)?;
         node.start()?;
     }
-    let scene = Cluster::watch(lab)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::watch(lab)?;
+    let ha1 = cluster.node("ha1")?;
     let mut status = Value::Null;
-    scene.lab.wait_for("the fence", WAIT_TIMEOUT, || {
+    cluster.wait_for("the fence", || {
         status = ha1.status().unwrap_or_default();
         status["vips"][0]["fence"] == "on"
     })?;
-    scene.moves_within(scene::FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
-    scene.assert_one_answerer();
+    cluster.moves_within(cluster::FAILOVER, "ha2", |lab| lab.node("ha1")?.stop_both())?;
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.cont())?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -104,7 +104,7 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
             )?;
         }
     }
-    let lab = scene::with_file(sandbox, config).start()?;
+    let lab = cluster::with_file(sandbox, config).start()?;
     let ha1 = lab.node("ha1")?;
     lab.wait_for("the views of ha2", WAIT_TIMEOUT, || {
         let status = ha1.status().unwrap_or_default();
@@ -131,9 +131,9 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
              priority = {{ ha1 = 101, ha2 = 100 }}\ntrack = [{{ service = \"myweb\", weight = 2 }}]\n"
         )?;
     }
-    let scene = Cluster::of(scene::with_file(sandbox, config))?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, config))?;
     let held = |node: &str| {
-        let output = scene
+        let output = cluster
             .lab
             .machine(node)
             .ok()?
@@ -148,24 +148,16 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
                 .count(),
         )
     };
-    scene
-        .lab
-        .wait_for("ha1 to hold all VIPs", WAIT_TIMEOUT, || {
-            held("ha1") == Some(MANY)
-        })?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    scene
-        .lab
-        .wait_for("ha2 to hold all VIPs", WAIT_TIMEOUT, || {
-            held("ha2") == Some(MANY)
-        })?;
+    cluster.wait_for("ha1 to hold all VIPs", || held("ha1") == Some(MANY))?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.wait_for("ha2 to hold all VIPs", || held("ha2") == Some(MANY))?;
     assert_eq!(held("ha1"), Some(0));
-    let before = scene.node("ha2")?.log_text().len();
-    scene.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    scene.lab.wait_for("the failback", WAIT_TIMEOUT, || {
+    let before = cluster.node("ha2")?.log_text().len();
+    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
+    cluster.wait_for("the failback", || {
         held("ha1") == Some(MANY) && held("ha2") == Some(0)
     })?;
-    let log = scene.node("ha2")?.log_text();
+    let log = cluster.node("ha2")?.log_text();
     let (_, later) = log[before..]
         .split_once("vip.released")
         .ok_or("ha2 has released no VIP")?;
@@ -177,13 +169,13 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
         !log.contains("hold_expired"),
         "a hold ended while others were set up: {log}"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let machine = ha1.machine();
     machine.add_address([192, 168, 56, 31], 24)?;
     let file = machine.run_directory().join("second.toml");
@@ -203,11 +195,9 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
         let status: Value = serde_json::from_str(&output).ok()?;
         (status["vips"][0]["state"] == "active").then(|| status["vips"][0]["fence"].clone())
     };
-    scene
-        .lab
-        .wait_for("the fence of the second daemon", WAIT_TIMEOUT, || {
-            fence().is_some_and(|on| on == "on")
-        })?;
+    cluster.wait_for("the fence of the second daemon", || {
+        fence().is_some_and(|on| on == "on")
+    })?;
     stop(second)?;
     assert!(has_table(machine)?, "the first daemon still has its fence");
     assert_eq!(ha1.status()?["vips"][0]["fence"], "on");
@@ -216,7 +206,7 @@ fn two_daemons_on_one_machine_have_a_fence_each(sandbox: Sandbox) -> Outcome {
         "{}",
         ha1.log_text()
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 

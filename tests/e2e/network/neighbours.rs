@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use chinthe_lab::{Lab, LabError, Machine, Node, Sandbox, TARGET, TARGET_IPV6};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, holder};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder),
@@ -49,7 +49,9 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
     let text = DEFAULT_CONFIG
         .with_addresses(&format!("'{}/24', '{TARGET_IPV6}/64'", TARGET.ip()))
         .with_item("service.0.listen.1", "[::]:80");
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let gateway = lab.machine("client")?;
     let ipv6 = SocketAddr::from((TARGET_IPV6, 80));
     for machine in [gateway, lab.machine("web1")?] {
@@ -96,7 +98,9 @@ fn a_vip_works_beside_another_interface_in_its_subnet_under_both_filters(
     sandbox: Sandbox,
 ) -> Outcome {
     let text = DEFAULT_CONFIG.with("vip.0.interface", "eth2");
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let gateway = lab.machine("client")?;
     gateway.add_address(Ipv4Addr::new(203, 0, 113, 5), 32)?;
     ip(

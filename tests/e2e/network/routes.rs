@@ -5,6 +5,7 @@ use std::net::TcpStream;
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -12,7 +13,6 @@ use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::change;
 use crate::support::reload::tell;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(they_follow_the_vip_also_when_daemon_and_guard_are_killed),
@@ -55,7 +55,7 @@ fn await_routes(lab: &Lab, node: &Node, expected: [bool; 3]) -> Outcome {
 }
 
 fn they_follow_the_vip_also_when_daemon_and_guard_are_killed(sandbox: Sandbox) -> Outcome {
-    let Cluster { lab, .. } = &Cluster::of(scene::with_file(sandbox, config()))?;
+    let Cluster { lab, .. } = &Cluster::of(cluster::with_file(sandbox, config()))?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let await_move = |from, to| {
@@ -74,7 +74,7 @@ fn a_node_with_a_share_has_the_default_route_for_packets_from_the_vip(sandbox: S
     let text = config()
         .with_options("vip.0", "active = 'all'")
         .with_item("vip.0.routes.0", route);
-    let lab = scene::with_file(sandbox, text).start()?;
+    let lab = cluster::with_file(sandbox, text).start()?;
     let ha2 = lab.node("ha2")?;
     await_routes(&lab, lab.node("ha1")?, [true; 3])?;
     await_routes(&lab, ha2, [false; 3])?;
@@ -105,7 +105,7 @@ fn a_node_with_a_share_has_the_default_route_for_packets_from_the_vip(sandbox: S
 fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
     sandbox: Sandbox,
 ) -> Outcome {
-    let Cluster { lab, .. } = &Cluster::of(scene::with_file(sandbox, config()))?;
+    let Cluster { lab, .. } = &Cluster::of(cluster::with_file(sandbox, config()))?;
     let ha1 = lab.node("ha1")?;
     change(ha1, &config().with("vip.0.routes.0.to", "198.51.101.0/24"))?;
     await_routes(lab, ha1, [false, true, true])?;
@@ -119,14 +119,14 @@ fn a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one(
         "kernel_refuses",
         &["`198.51.100.0/24 via 203.0.113.99`"],
     )?;
-    assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"));
+    assert_eq!(cluster::holder(ha1).as_deref(), Some("ha1"));
     change(ha1, &config())?;
     await_none(lab, &["ha1"])
 }
 
 fn a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service(sandbox: Sandbox) -> Outcome {
     let Cluster { lab, .. } =
-        &Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+        &Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Kernel))?;
     await_none(lab, &["ha1", "ha2"])?;
     let client = lab.machine("client")?;
     route_through(lab.machine("ha2")?, client)?;
@@ -136,9 +136,9 @@ fn a_client_behind_the_nat_of_a_backup_reaches_a_forwarded_service(sandbox: Sand
 }
 
 fn the_ring_leaves_the_connections_with_nat_on_their_node(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha2 = scene.lab.machine("ha2")?;
-    let container = scene.lab.machine("web2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha2 = cluster.lab.machine("ha2")?;
+    let container = cluster.lab.machine("web2")?;
     route_through(ha2, container)?;
     let publish = "ip link add docker0 type bridge
         nft 'table ip nat { chain own { type nat hook output priority -100; tcp dport 8080 dnat to 10.5.0.2; }; }'";
@@ -148,7 +148,7 @@ fn the_ring_leaves_the_connections_with_nat_on_their_node(sandbox: Sandbox) -> O
     // This connection keeps ha1 in the ring.
     let mut open = container.namespace().within(|| connect(80))?;
     open.write_all(b"GET")?;
-    scene.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["drain", "--node", "ha1"]))?;
 
     open.write_all(b" /")?;
     open.set_read_timeout(Some(WAIT_TIMEOUT))?;

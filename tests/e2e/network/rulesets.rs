@@ -8,12 +8,12 @@ use std::{env, fs};
 
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
 use crate::support::guide;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_holder_has_the_listed_rules_at_rest_and_while_it_drains).rewrites_packets(),
@@ -161,11 +161,9 @@ fn the_holder_has_the_listed_rules_at_rest_and_while_it_drains(sandbox: Sandbox)
     cluster.lab.nodes().iter().try_for_each(Node::start)?;
     cluster.await_holder(1)?;
     cluster.await_well()?;
-    cluster
-        .lab
-        .wait_for("the end of the draining", WAIT_TIMEOUT, || {
-            !listing(cluster.ha(1)).contains("the ring")
-        })?;
+    cluster.wait_for("the end of the draining", || {
+        !listing(cluster.ha(1)).contains("the ring")
+    })?;
     check(&cluster.lab, "ha1", "holder")?;
     let example = |language| guide::block(GUIDE, "## See what chinthe has added", language);
     let output = guide::run(cluster.ha(1).machine(), example("sh"))?;
@@ -173,9 +171,7 @@ fn the_holder_has_the_listed_rules_at_rest_and_while_it_drains(sandbox: Sandbox)
     let _open = cluster.connect(2)?;
     cluster.tell(1, "move vi_1 ha2")?;
     cluster.await_holder(2)?;
-    cluster.lab.wait_for("the ring", WAIT_TIMEOUT, || {
-        listing(cluster.ha(1)).contains("the ring")
-    })?;
+    cluster.wait_for("the ring", || listing(cluster.ha(1)).contains("the ring"))?;
     check(&cluster.lab, "ha1", "draining")
 }
 
@@ -202,6 +198,6 @@ fn one_node(sandbox: Sandbox, config: ConfigSource, name: &str) -> Outcome {
     if !is_installed("nft", "nftables") {
         return Ok(());
     }
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
-    check(&scene.lab, "ha1", name)
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(1).config(config))?;
+    check(&cluster.lab, "ha1", name)
 }

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox, TARGET};
 
+use crate::support::cluster::{self, SEED, WAIT_TIMEOUT, backend, file, is_ready, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, SEED, WAIT_TIMEOUT, backend, file, is_ready, members};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_drain_reaches_all_nodes_and_survives_their_restarts),
@@ -23,7 +23,7 @@ const REQUESTS: usize = 6;
 
 fn three(sandbox: Sandbox) -> Result<Lab, Box<dyn Error>> {
     let text = file(&[SEED], "500ms", "");
-    let lab = scene::with_file(sandbox, text).nodes(3).start()?;
+    let lab = cluster::with_file(sandbox, text).nodes(3).start()?;
     await_all(&lab)?;
     Ok(lab)
 }

@@ -6,12 +6,12 @@ use std::process::Command;
 
 use chinthe_lab::{ConfigSource, LabError, Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(all_nodes_reload_or_none),
@@ -34,11 +34,11 @@ fn assert_weight(nodes: &[Node], weight: u16) -> Result<(), LabError> {
 }
 
 fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3))?;
-    let nodes = scene.lab.nodes();
-    let ha1 = scene.node("ha1")?;
-    let ha3 = scene.node("ha3")?;
-    scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(3))?;
+    let nodes = cluster.lab.nodes();
+    let ha1 = cluster.node("ha1")?;
+    let ha3 = cluster.node("ha3")?;
+    cluster.wait_for("the views of ha3", || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
     let file = |weight: u16| {
@@ -123,12 +123,14 @@ fn all_nodes_reload_or_none(sandbox: Sandbox) -> Outcome {
     reload(ha1).args(["--without", "ha3"]).succeed()?;
     assert_weight(&nodes[..2], 5)?;
     ha3.power_on()?;
-    await_problem(&scene.lab, "ha1", "configuration_differs", &["`ha3`"])?;
+    await_problem(&cluster.lab, "ha1", "configuration_differs", &["`ha3`"])?;
     assert_refused("its configuration file differs")
 }
 
 fn a_node_that_never_appeared_or_has_stopped_prevents_it(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     ha1.start()?;
@@ -166,32 +168,32 @@ fn assert_dead_ha3_prevents_it(ha1: &Node) -> Outcome {
 /// Three nodes. ha3 dies, and the others reload to `text`.
 fn reload_beside_dead_ha3(sandbox: Sandbox, text: &str) -> Result<Cluster, Box<dyn Error>> {
     let file = ConfigSource::Text(with_ha3("192.168.56.23"));
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(3).config(file))?;
-    let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("the views of ha3", WAIT_TIMEOUT, || {
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(3).config(file))?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.wait_for("the views of ha3", || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha3"] == "up")
     })?;
-    scene.node("ha3")?.power_off()?;
+    cluster.node("ha3")?.power_off()?;
     assert_dead_ha3_prevents_it(ha1)?;
-    scene.lab.nodes()[..2]
+    cluster.lab.nodes()[..2]
         .iter()
         .try_for_each(|node| fs::write(node.config(), text))?;
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));
-    Ok(scene)
+    Ok(cluster)
 }
 
 fn a_dead_node_does_not_prevent_its_removal(sandbox: Sandbox) -> Outcome {
-    let scene = reload_beside_dead_ha3(sandbox, DEFAULT_CONFIG)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = reload_beside_dead_ha3(sandbox, DEFAULT_CONFIG)?;
+    let ha1 = cluster.node("ha1")?;
     // Now neither the running nor the new file has ha3, but it is still a member.
     assert!(reload(ha1).succeed()?.contains("also reloaded: ha2"));
-    Ok(scene.lab.wait_for("a healthy status", WAIT_TIMEOUT, || {
+    Ok(cluster.wait_for("a healthy status", || {
         ha1.command().arg("status").succeed().is_ok()
     })?)
 }
 
 fn a_dead_node_does_not_prevent_the_change_of_its_address(sandbox: Sandbox) -> Outcome {
-    let scene = reload_beside_dead_ha3(sandbox, &with_ha3("192.168.56.24"))?;
+    let cluster = reload_beside_dead_ha3(sandbox, &with_ha3("192.168.56.24"))?;
     // The new machine has not started, so it would miss the next change.
-    assert_dead_ha3_prevents_it(scene.node("ha1")?)
+    assert_dead_ha3_prevents_it(cluster.node("ha1")?)
 }

@@ -9,10 +9,10 @@ use chinthe_lab::Sandbox;
 use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
+use crate::support::cluster::{self, CHINTHE, DEFAULT_CONFIG};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::{self, CHINTHE, DEFAULT_CONFIG};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_terminal_gets_colour_and_lines_of_its_width).long(),
@@ -29,8 +29,8 @@ fn fits(text: &str) -> bool {
 }
 
 fn only_a_terminal_gets_colour_and_lines_of_its_width(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let statuses = |arguments: &str| {
         if arguments.contains("nonexistent") {
             &[1]
@@ -66,9 +66,9 @@ fn only_a_terminal_gets_colour_and_lines_of_its_width(sandbox: Sandbox) -> Outco
 }
 
 fn watch_outlives_a_restart_and_since_omits_older_events(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let began = jiff::Timestamp::now().to_string();
     let mut watch = ha1
         .command()

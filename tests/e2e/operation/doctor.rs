@@ -10,12 +10,12 @@ use std::time::Duration;
 use chinthe_lab::{Lab, LabError, Node, Sandbox};
 
 use crate::election::wall_clock;
+use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip, is_ready};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_host_without_mistakes_has_no_errors_before_and_after_the_start),
@@ -35,7 +35,7 @@ pub(super) const TESTS: &[Test] = &[
 
 /// Two nodes without running daemons.
 fn prepare(sandbox: Sandbox) -> Result<Lab, LabError> {
-    scene::default_cluster(sandbox).without_daemons().start()
+    cluster::default_cluster(sandbox).without_daemons().start()
 }
 
 /// Runs a command on a node. Returns its exit status and its output.

@@ -11,10 +11,10 @@ use std::os::unix::net::UnixStream;
 use chinthe_lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
+use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT, has_vip, is_ready};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, has_vip, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written),
@@ -27,21 +27,19 @@ pub(super) const TESTS: &[Test] = &[
 /// Kills the daemon of ha1, and lets another program `bind` one of its ports before the next daemon
 /// starts.
 fn crash_and_take_port<T: Send>(
-    scene: &Cluster,
+    cluster: &Cluster,
     bind: fn() -> io::Result<T>,
 ) -> Result<Option<T>, Box<dyn Error>> {
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let launcher = ha1.launcher()?;
     let daemon = ha1.daemon()?;
     kill_process(launcher, Signal::STOP)?;
     kill_process(daemon, Signal::KILL)?;
     let mut other_program = None;
-    scene
-        .lab
-        .wait_for("the port to be free", WAIT_TIMEOUT, || {
-            other_program = ha1.machine().namespace().within(bind).ok();
-            other_program.is_some()
-        })?;
+    cluster.wait_for("the port to be free", || {
+        other_program = ha1.machine().namespace().within(bind).ok();
+        other_program.is_some()
+    })?;
     kill_process(launcher, Signal::CONT)?;
     Ok(other_program)
 }
@@ -49,65 +47,57 @@ fn crash_and_take_port<T: Send>(
 fn a_crashed_node_reports_a_taken_port_of_a_service_and_listens_when_it_is_free(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
-    let ha1 = scene.node("ha1")?;
-    let other_program = crash_and_take_port(&scene, || TcpListener::bind("0.0.0.0:80"))?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(1))?;
+    let ha1 = cluster.node("ha1")?;
+    let other_program = crash_and_take_port(&cluster, || TcpListener::bind("0.0.0.0:80"))?;
     await_problem(
-        &scene.lab,
+        &cluster.lab,
         "ha1",
         "listener_missing",
         &["`myweb`", "0.0.0.0:80 is in use"],
     )?;
     assert!(!is_ready(ha1));
-    scene::assert_released(&scene.lab, ha1.machine())?;
+    cluster::assert_released(&cluster.lab, ha1.machine())?;
     ha1.command().arg("reload").succeed()?;
     let daemon = ha1.daemon()?;
     drop(other_program);
-    scene
-        .lab
-        .wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
-            is_ready(ha1) && has_vip(ha1.machine())
-        })?;
+    cluster.wait_for("ha1 to hold the VIP", || {
+        is_ready(ha1) && has_vip(ha1.machine())
+    })?;
     assert!(
         !ha1.status()?["problems"]
             .to_string()
             .contains("listener_missing")
     );
     assert_eq!(ha1.daemon()?, daemon);
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }
 
 fn a_crashed_node_returns_when_its_port_for_the_other_nodes_is_free(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
-    let ha1 = scene.node("ha1")?;
-    let other_program = crash_and_take_port(&scene, || UdpSocket::bind("192.168.56.21:7780"))?;
-    scene.lab.wait_for("the error", WAIT_TIMEOUT, || {
-        ha1.log_text().contains("sport = :7780")
-    })?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(1))?;
+    let ha1 = cluster.node("ha1")?;
+    let other_program = crash_and_take_port(&cluster, || UdpSocket::bind("192.168.56.21:7780"))?;
+    cluster.wait_for("the error", || ha1.log_text().contains("sport = :7780"))?;
     drop(other_program);
-    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
-        is_ready(ha1) && has_vip(ha1.machine())
-    })?;
-    Ok(scene.await_home()?)
+    cluster.wait_for("another daemon", || is_ready(ha1) && has_vip(ha1.machine()))?;
+    Ok(cluster.await_home()?)
 }
 
 fn a_crashed_node_returns_although_its_admin_port_was_taken(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
-    let ha1 = scene.node("ha1")?;
-    let _other_program = crash_and_take_port(&scene, || TcpListener::bind("127.0.0.1:7781"))?;
-    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
-        is_ready(ha1) && has_vip(ha1.machine())
-    })?;
-    scene.lab.wait_for("a warning", WAIT_TIMEOUT, || {
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(1))?;
+    let ha1 = cluster.node("ha1")?;
+    let _other_program = crash_and_take_port(&cluster, || TcpListener::bind("127.0.0.1:7781"))?;
+    cluster.wait_for("another daemon", || is_ready(ha1) && has_vip(ha1.machine()))?;
+    cluster.wait_for("a warning", || {
         ha1.log_text().contains("port 7781 of 127.0.0.1 is in use")
     })?;
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }
 
 fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -145,8 +135,8 @@ fn a_node_restarts_its_daemon_and_stops_with_a_log_that_cannot_be_written(
 }
 
 fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1))?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(1))?;
+    let ha1 = cluster.node("ha1")?;
     let processes =
         || Ok::<_, chinthe_lab::LabError>([ha1.launcher()?, ha1.daemon()?, ha1.guard()?]);
     let before = processes()?;
@@ -178,13 +168,11 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
     // On a busy machine all of them can have left before the daemon reads. Then further ones stay
     // longer.
     let mut yields = 50;
-    scene
-        .lab
-        .wait_for("an abandoned request to arrive", WAIT_TIMEOUT, || {
-            yields = (yields * 2).min(1_000_000);
-            abandon(requests[0].0, ready, yields).is_ok() && ha1.log_text().contains("override.set")
-        })?;
-    scene.lab.wait_for("a command to work", WAIT_TIMEOUT, || {
+    cluster.wait_for("an abandoned request to arrive", || {
+        yields = (yields * 2).min(1_000_000);
+        abandon(requests[0].0, ready, yields).is_ok() && ha1.log_text().contains("override.set")
+    })?;
+    cluster.wait_for("a command to work", || {
         ha1.command()
             .args(["ready", "myweb/web1"])
             .succeed()
@@ -192,5 +180,5 @@ fn requests_whose_clients_have_gone_and_stray_signals_change_nothing(sandbox: Sa
     })?;
     assert_eq!(processes()?, before);
     assert!(!ha1.log_text().contains("panicked"));
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }

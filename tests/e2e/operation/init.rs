@@ -10,9 +10,9 @@ use std::time::Duration;
 use chinthe_lab::{Node, Sandbox};
 use chinthe_privileged::launcher::privileges::User;
 
+use crate::support::cluster::{self, WAIT_TIMEOUT, has_vip};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_same_command_on_each_node_gives_a_cluster_with_one_secret),
@@ -45,7 +45,9 @@ fn init(node: &Node, arguments: &str) -> Command {
 }
 
 fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let [config, secret] = files(ha1);
@@ -79,7 +81,7 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
         node.start()?;
     }
     let is_healthy = |node: &Node| node.command().arg("status").succeed().is_ok();
-    lab.wait_for("the admin socket", WAIT_TIMEOUT, || scene::is_ready(ha1))?;
+    lab.wait_for("the admin socket", WAIT_TIMEOUT, || cluster::is_ready(ha1))?;
     let socket = fs::metadata(ha1.machine().run_directory().join("admin.sock"))?;
     assert_ne!(Some(socket.uid()), nobody);
     let runs_as_nobody = User::find(None)?.name() == Some("nobody");
@@ -100,7 +102,9 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
 }
 
 fn a_wrong_argument_is_named_and_no_file_is_written(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha2 = lab.node("ha2")?;
     for (right, wrong, expected) in [
         ("56.69", "56.699", "`192.168.56.699`"),
@@ -121,7 +125,9 @@ fn a_wrong_argument_is_named_and_no_file_is_written(sandbox: Sandbox) -> Outcome
 }
 
 fn the_first_node_uses_a_given_secret_and_keeps_no_other_one(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let [config, secret] = files(ha1);
     let given = lab.logs().join("given");
@@ -145,7 +151,9 @@ fn the_first_node_uses_a_given_secret_and_keeps_no_other_one(sandbox: Sandbox) -
 }
 
 fn ports_without_backends_are_checked_and_looked_for_in_the_firewall(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let rules = "table inet host { chain input { type filter hook input priority 0; policy drop; \
                  udp dport 7780 accept; tcp dport 8080 accept; }; }";

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, LabError, Node, Sandbox, TARGET};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, is_ready};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -58,14 +58,12 @@ fn admin_metric(node: &Node, web: &str, state: &str) -> Result<Option<f64>, LabE
 }
 
 /// Waits for so many answers to requests after `since`. Returns the number per backend.
-fn answers(scene: &Cluster, since: Instant) -> Result<[u64; 2], LabError> {
+fn answers(cluster: &Cluster, since: Instant) -> Result<[u64; 2], LabError> {
     const ENOUGH: u64 = 50;
-    scene
-        .lab
-        .wait_for("the client's answers", WAIT_TIMEOUT, || {
-            scene.client.tally(since).answered() >= ENOUGH
-        })?;
-    let tally = scene.client.tally(since);
+    cluster.wait_for("the client's answers", || {
+        cluster.client.tally(since).answered() >= ENOUGH
+    })?;
+    let tally = cluster.client.tally(since);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(["web1", "web2"].map(|web| tally.answers.get(web).copied().unwrap_or_default()))
 }
@@ -95,31 +93,27 @@ fn finish(mut stream: TcpStream) -> Result<String, Box<dyn Error>> {
 }
 
 fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    scene
-        .lab
-        .wait_for("both backends to be up", WAIT_TIMEOUT, || {
-            ["web1", "web2"]
-                .into_iter()
-                .all(|web| shows(ha1, web, "ready", "up"))
-        })?;
-    let accepted = scene.lab.web("web1")?.accepted();
-    let open = open_connections(&scene.lab)?;
-    scene
-        .lab
-        .wait_for("web1 to have some of them", WAIT_TIMEOUT, || {
-            scene
-                .lab
-                .web("web1")
-                .is_ok_and(|web| web.accepted() > accepted)
-                && backend(ha1, "web1").is_ok_and(|b| b["connections_active"].as_u64() >= Some(2))
-        })?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.wait_for("both backends to be up", || {
+        ["web1", "web2"]
+            .into_iter()
+            .all(|web| shows(ha1, web, "ready", "up"))
+    })?;
+    let accepted = cluster.lab.web("web1")?.accepted();
+    let open = open_connections(&cluster.lab)?;
+    cluster.wait_for("web1 to have some of them", || {
+        cluster
+            .lab
+            .web("web1")
+            .is_ok_and(|web| web.accepted() > accepted)
+            && backend(ha1, "web1").is_ok_and(|b| b["connections_active"].as_u64() >= Some(2))
+    })?;
 
     assert_eq!(well(ha1, &["drain", "myweb/web1"])?, "myweb/web1: drain\n");
     let told = Instant::now();
     assert!(shows(ha1, "web1", "drain", "up"));
-    let [web1, web2] = answers(&scene, told + TAKES_EFFECT)?;
+    let [web1, web2] = answers(&cluster, told + TAKES_EFFECT)?;
     assert_eq!(web1, 0, "beside {web2} of web2's");
     assert_eq!(admin_metric(ha1, "web1", "drain")?, Some(1.0));
     assert_eq!(admin_metric(ha1, "web1", "ready")?, Some(0.0));
@@ -136,7 +130,7 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
     }
 
     assert_eq!(well(ha1, &["ready", "myweb/web1"])?, "myweb/web1: ready\n");
-    let [web1, _] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
+    let [web1, _] = answers(&cluster, Instant::now() + TAKES_EFFECT)?;
     assert!(web1 > 0);
     let log = ha1.log_text();
     assert!(
@@ -150,11 +144,9 @@ fn a_drained_backend_gets_no_new_connection_and_keeps_its_open_ones(sandbox: San
 
 /// On the node without clients, each connection that a web server receives is a health check.
 fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("web2 to be up", WAIT_TIMEOUT, || {
-        shows(ha1, "web2", "ready", "up")
-    })?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.wait_for("web2 to be up", || shows(ha1, "web2", "ready", "up"))?;
     assert_eq!(well(ha1, &["drain", "myweb/web1"])?, "myweb/web1: drain\n");
     for last in [["drain", "myweb/web2"], ["maint", "*/web2"]] {
         let printed = well(ha1, &last)?;
@@ -168,10 +160,10 @@ fn only_the_drain_of_the_last_usable_backend_prints_a_warning(sandbox: Sandbox) 
 
 fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG.with("service.0.check.interval", "200ms");
-    let scene = Cluster::of(scene::with_file(sandbox, config))?;
-    let ha2 = scene.node("ha2")?;
-    let address = scene.lab.machine("ha2")?.address();
-    let mut at = ["web1", "web2"].map(|web| scene.lab.machine(web).map(Sniffer::at));
+    let cluster = Cluster::of(cluster::with_file(sandbox, config))?;
+    let ha2 = cluster.node("ha2")?;
+    let address = cluster.lab.machine("ha2")?.address();
+    let mut at = ["web1", "web2"].map(|web| cluster.lab.machine(web).map(Sniffer::at));
     let [Ok(Ok(web1)), Ok(Ok(web2))] = &mut at else {
         return Err("no sniffers".into());
     };
@@ -182,30 +174,24 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
             .filter(|p| p.opens() && p.from == address && p.port == 80)
             .count()
     };
-    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
-        shows(ha2, "web1", "ready", "up")
-    })?;
+    cluster.wait_for("web1 to be up", || shows(ha2, "web1", "ready", "up"))?;
 
     well(ha2, &["drain", "myweb/web1"])?;
     probes(web1);
     let mut seen = 0;
-    scene
-        .lab
-        .wait_for("probes of a drained backend", WAIT_TIMEOUT, || {
-            seen += probes(web1);
-            seen >= 3
-        })?;
+    cluster.wait_for("probes of a drained backend", || {
+        seen += probes(web1);
+        seen >= 3
+    })?;
     assert!(shows(ha2, "web1", "drain", "up"));
 
     well(ha2, &["maint", "myweb/web1"])?;
     // A check that had already started.
-    scene
-        .lab
-        .wait_for("probes of web2", WAIT_TIMEOUT, || probes(web2) > 0)?;
+    cluster.wait_for("probes of web2", || probes(web2) > 0)?;
     probes(web1);
     let mut paused = 0;
     let mut others = 0;
-    scene.lab.wait_for("probes of web2", WAIT_TIMEOUT, || {
+    cluster.wait_for("probes of web2", || {
         paused += probes(web1);
         others += probes(web2);
         others >= 10
@@ -219,17 +205,13 @@ fn health_checks_continue_in_drain_and_stop_in_maint(sandbox: Sandbox) -> Outcom
 fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
     // The interval is so long that only an immediate check is in time.
     let config = DEFAULT_CONFIG.with("service.0.check.interval", "10m");
-    let scene = Cluster::of(scene::with_file(sandbox, config))?;
-    let ha1 = scene.node("ha1")?;
-    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
-        shows(ha1, "web1", "ready", "up")
-    })?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, config))?;
+    let ha1 = cluster.node("ha1")?;
+    cluster.wait_for("web1 to be up", || shows(ha1, "web1", "ready", "up"))?;
     assert_eq!(well(ha1, &["maint", "*/web1"])?, "*/web1: maint\n");
     assert!(shows(ha1, "web1", "maint", "unknown"));
     well(ha1, &["ready", "*/web1"])?;
-    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
-        shows(ha1, "web1", "ready", "up")
-    })?;
+    cluster.wait_for("web1 to be up", || shows(ha1, "web1", "ready", "up"))?;
     let log = ha1.log_text();
     assert!(
         log.contains("backend.up service=\"myweb\" backend=\"web1\" from=\"unknown\""),
@@ -240,34 +222,30 @@ fn after_maint_a_backend_is_checked_at_once(sandbox: Sandbox) -> Outcome {
 
     // An override doesn't bring a dead backend back.
     well(ha1, &["maint", "myweb/web1"])?;
-    scene.lab.web("web1")?.stop()?;
+    cluster.lab.web("web1")?.stop()?;
     well(ha1, &["ready", "myweb/web1"])?;
-    scene.lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
-        shows(ha1, "web1", "ready", "down")
-    })?;
+    cluster.wait_for("web1 to be down", || shows(ha1, "web1", "ready", "down"))?;
     Ok(())
 }
 
 fn an_override_ends_after_its_time(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let said = well(ha1, &["drain", "myweb/web1", "--for", "1s"])?;
     assert!(
         said.starts_with("myweb/web1: drain until 20") && said.ends_with("Z\n"),
         "{said}"
     );
-    scene.lab.wait_for("it to run out", WAIT_TIMEOUT, || {
-        shows(ha1, "web1", "ready", "up")
-    })?;
+    cluster.wait_for("it to run out", || shows(ha1, "web1", "ready", "up"))?;
     assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
-    let [web1, _] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
+    let [web1, _] = answers(&cluster, Instant::now() + TAKES_EFFECT)?;
     assert!(web1 > 0);
     Ok(())
 }
 
 fn a_weight_of_0_gets_nothing_until_it_is_the_default_again(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let weighs =
         |weight: u64| backend(ha1, "web1").is_ok_and(|backend| backend["weight"] == weight);
     assert_eq!(
@@ -275,11 +253,11 @@ fn a_weight_of_0_gets_nothing_until_it_is_the_default_again(sandbox: Sandbox) ->
         "myweb/web1: weight 0\n"
     );
     assert!(weighs(0));
-    let [web1, _] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
+    let [web1, _] = answers(&cluster, Instant::now() + TAKES_EFFECT)?;
     assert_eq!(web1, 0);
     well(ha1, &["weight", "myweb/web1", "3"])?;
     assert!(weighs(3));
-    let [web1, web2] = answers(&scene, Instant::now() + TAKES_EFFECT)?;
+    let [web1, web2] = answers(&cluster, Instant::now() + TAKES_EFFECT)?;
     assert!(web1 > 2 * web2 && web2 > 0, "{web1} and {web2}");
     assert_eq!(
         well(ha1, &["weight", "myweb/web1", "default"])?,
@@ -290,7 +268,7 @@ fn a_weight_of_0_gets_nothing_until_it_is_the_default_again(sandbox: Sandbox) ->
 }
 
 fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let cluster = cluster::start(sandbox)?;
     let say = |words: &'static [&'static str]| {
         move |lab: &Lab| {
             let said = well(lab.node("ha1")?, words);
@@ -300,21 +278,19 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
             })
         }
     };
-    let (began, _) = scene.moves_to("ha2", say(&["drain", "--node", "ha1"]))?;
-    scene.assert_only_in_flight_failed(began);
-    let ha1 = scene.node("ha1")?;
+    let (began, _) = cluster.moves_to("ha2", say(&["drain", "--node", "ha1"]))?;
+    cluster.assert_only_in_flight_failed(began);
+    let ha1 = cluster.node("ha1")?;
     let status = ha1.status()?;
     assert_eq!(
         (&status["vips"][0]["state"], &status["ready"]),
         (&"initialize".into(), &true.into())
     );
     assert_eq!(status["members"][0]["admin"], "drain", "{status}");
-    scene
-        .lab
-        .wait_for("the other node to show it, too", WAIT_TIMEOUT, || {
-            let status = scene.node("ha2").and_then(Node::status);
-            status.is_ok_and(|status| status["members"][0]["admin"] == "drain")
-        })?;
+    cluster.wait_for("the other node to show it, too", || {
+        let status = cluster.node("ha2").and_then(Node::status);
+        status.is_ok_and(|status| status["members"][0]["admin"] == "drain")
+    })?;
     assert!(
         ha1.log_text().contains("to=\"initialize\" cause=\"drain\""),
         "{}",
@@ -322,15 +298,15 @@ fn a_drained_node_hands_its_vip_over_and_gets_it_back(sandbox: Sandbox) -> Outco
     );
     let (code, table) = self::say(ha1, &["status"])?;
     assert!(code.is_some() && table.contains("alive (drain)"), "{table}");
-    scene.moves_to("ha1", say(&["ready", "--node", "ha1"]))?;
-    scene.await_home()?;
-    scene.assert_one_answerer();
+    cluster.moves_to("ha1", say(&["ready", "--node", "ha1"]))?;
+    cluster.await_home()?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 /// A daemon whose token file has this mode.
 fn with_token(sandbox: Sandbox, mode: u32) -> Result<Lab, Box<dyn Error>> {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -399,8 +375,8 @@ fn a_token_that_others_can_read_stops_the_start(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_wrong_name_changes_nothing_and_gets_a_suggestion(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     for (words, part) in [
         (
             &["drain", "myweb/wep1"][..],

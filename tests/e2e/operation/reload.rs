@@ -8,13 +8,13 @@ use std::time::Instant;
 
 use chinthe_lab::{ClientPlan, LabError, Node, Sandbox, TARGET};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
@@ -38,10 +38,10 @@ fn reloads(node: &Node, result: &str) -> Result<Option<f64>, LabError> {
 /// Each reload changes a weight. Every tenth one is triggered by a signal.
 fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox) -> Outcome {
     const MANY: u32 = 100;
-    let mut scene = scene::start(sandbox)?;
-    scene.parts.client = scene.lab.client(ClientPlan::of(TARGET))?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let mut cluster = cluster::start(sandbox)?;
+    cluster.parts.client = cluster.lab.client(ClientPlan::of(TARGET))?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let other = original.with_options("service.0.backend.0", "weight = 2");
     let began = Instant::now();
@@ -58,11 +58,9 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
             let done = reloads(ha1, "success")?;
             fs::write(ha1.config(), text)?;
             ha1.reload()?;
-            scene
-                .lab
-                .wait_for("the signal's reload", WAIT_TIMEOUT, || {
-                    reloads(ha1, "success").is_ok_and(|now| now > done)
-                })?;
+            cluster.wait_for("the signal's reload", || {
+                reloads(ha1, "success").is_ok_and(|now| now > done)
+            })?;
         } else {
             change(ha1, text)?;
         }
@@ -70,7 +68,7 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
         assert!(now >= counted, "a counter went back: {counted:?}, {now:?}");
         counted = now;
     }
-    answers(&scene, began, 50)?;
+    answers(&cluster, began, 50)?;
     assert_eq!(term(ha1)?, first_term, "there was no election");
     assert_eq!(reloads(ha1, "success")?, Some(f64::from(MANY + 1)));
     // A few descriptors belong to current clients.
@@ -79,25 +77,23 @@ fn a_hundred_reloads_under_load_lose_no_request_and_move_no_vip(sandbox: Sandbox
         after < before + 30.0,
         "{before} descriptors before, {after} after"
     );
-    scene.lab.wait_for(
-        "the log to have the last signal's reload",
-        WAIT_TIMEOUT,
-        || ha1.log_text().matches("by=\"SIGHUP\"").count() == MANY as usize / 10,
-    )?;
+    cluster.wait_for("the log to have the last signal's reload", || {
+        ha1.log_text().matches("by=\"SIGHUP\"").count() == MANY as usize / 10
+    })?;
     let log = ha1.log_text();
     assert!(
         !log.contains("vip.released") && !log.contains("node.not_ready"),
         "{log}"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_new_priority_moves_the_vip_when_both_nodes_have_the_file(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let original = file(ha1)?;
     let lower = original.with("vip.0.priority.ha1", 90);
     let before = digest(ha1)?;
@@ -117,33 +113,29 @@ fn a_new_priority_moves_the_vip_when_both_nodes_have_the_file(sandbox: Sandbox) 
     let now = digest(ha1)?;
     assert_ne!(before, now);
     assert_eq!(ha1.status()?["vips"][0]["effective_priority"], 92);
-    scene
-        .lab
-        .wait_for("ha2 to see what ha1 runs by", WAIT_TIMEOUT, || {
-            ha2.status()
-                .is_ok_and(|status| status["members"].to_string().contains(&now))
-        })?;
-    assert_eq!(scene::holder(ha1).as_deref(), Some("ha1"));
-    let (began, _) = scene.moves_to("ha2", |_| reload_ha2(&lower))?;
-    scene.assert_only_in_flight_failed(began);
+    cluster.wait_for("ha2 to see what ha1 runs by", || {
+        ha2.status()
+            .is_ok_and(|status| status["members"].to_string().contains(&now))
+    })?;
+    assert_eq!(cluster::holder(ha1).as_deref(), Some("ha1"));
+    let (began, _) = cluster.moves_to("ha2", |_| reload_ha2(&lower))?;
+    cluster.assert_only_in_flight_failed(began);
     // Health views of a member with another configuration are ignored. With the same one they count
     // again.
-    scene
-        .lab
-        .wait_for("ha1 to know what ha2 sees", WAIT_TIMEOUT, || {
-            backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
-        })?;
+    cluster.wait_for("ha1 to know what ha2 sees", || {
+        backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
+    })?;
     change(ha1, &original)?;
-    scene.moves_to("ha1", |_| reload_ha2(&original))?;
+    cluster.moves_to("ha1", |_| reload_ha2(&original))?;
     assert_eq!(digest(ha1)?, before);
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let began = Instant::now();
 
@@ -161,7 +153,7 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
         !ha1.metrics()?.contains("backend=\"web2\""),
         "its series are gone with it"
     );
-    let [_, web2] = answers(&scene, Instant::now(), 50)?;
+    let [_, web2] = answers(&cluster, Instant::now(), 50)?;
     assert_eq!(web2, 0);
 
     let said = change(ha1, &original)?;
@@ -169,50 +161,46 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
         said.starts_with("reloaded: backend myweb/web2 added (config "),
         "{said}"
     );
-    scene
-        .lab
-        .wait_for("web2 to be up", WAIT_TIMEOUT, || shows(ha1, "web2", "up"))?;
-    let [web1, web2] = answers(&scene, Instant::now(), 50)?;
+    cluster.wait_for("web2 to be up", || shows(ha1, "web2", "up"))?;
+    let [web1, web2] = answers(&cluster, Instant::now(), 50)?;
     assert!(web1.abs_diff(web2) <= 2, "{web1} and {web2}");
 
     let heavy = original.with_options("service.0.backend.0", "weight = 3");
     change(ha1, &heavy)?;
-    let [web1, web2] = answers(&scene, Instant::now(), 80)?;
+    let [web1, web2] = answers(&cluster, Instant::now(), 80)?;
     assert!(web1.abs_diff(3 * web2) <= 6, "{web1} and {web2}");
 
     // The two backends swap their addresses, so their health is checked again.
-    let one = scene.lab.machine("web1")?.address();
-    let two = scene.lab.machine("web2")?.address();
+    let one = cluster.lab.machine("web1")?.address();
+    let two = cluster.lab.machine("web2")?.address();
     let third = original
         .with("service.0.backend.0.address", format!("{two}:80"))
         .with("service.0.backend.1.address", format!("{one}:80"))
         .with_options("service.0.backend.0", "weight = 0");
     change(ha1, &original)?;
-    answers(&scene, began, 50)?;
+    answers(&cluster, began, 50)?;
     let said = change(ha1, &third)?;
     assert!(
         said.contains("myweb/web1: address, myweb/web2: address, myweb/web1: weight"),
         "{said}"
     );
-    scene
-        .lab
-        .wait_for("both to be up again", WAIT_TIMEOUT, || {
-            ["web1", "web2"]
-                .into_iter()
-                .all(|web| shows(ha1, web, "up"))
-        })?;
+    cluster.wait_for("both to be up again", || {
+        ["web1", "web2"]
+            .into_iter()
+            .all(|web| shows(ha1, web, "up"))
+    })?;
     // web2 now has the address of web1.
-    let [web1, web2] = answers(&scene, Instant::now(), 20)?;
+    let [web1, web2] = answers(&cluster, Instant::now(), 20)?;
     assert!(web1 > 0 && web2 == 0, "{web1} and {web2}");
     Ok(())
 }
 
 fn an_open_connection_outlives_the_removal_of_its_backend(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
-    let space = scene.lab.machine("client")?.namespace();
+    let space = cluster.lab.machine("client")?.namespace();
     let open = || {
         let mut stream = TcpStream::connect(TARGET)?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
@@ -222,12 +210,9 @@ fn an_open_connection_outlives_the_removal_of_its_backend(sandbox: Sandbox) -> O
     let streams: Vec<TcpStream> = (0..4)
         .map(|_| space.within(open))
         .collect::<Result<_, _>>()?;
-    scene
-        .lab
-        .wait_for("web2 to have some of them", WAIT_TIMEOUT, || {
-            backend(ha1, "web2")
-                .is_ok_and(|backend| backend["connections_active"].as_u64() >= Some(2))
-        })?;
+    cluster.wait_for("web2 to have some of them", || {
+        backend(ha1, "web2").is_ok_and(|backend| backend["connections_active"].as_u64() >= Some(2))
+    })?;
     let web2 = original
         .find("\n[[service.backend]]\nname = \"web2\"")
         .ok_or("no web2")?;
@@ -255,9 +240,9 @@ fn an_open_connection_outlives_the_removal_of_its_backend(sandbox: Sandbox) -> O
 }
 
 fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let began = Instant::now();
     let before = digest(ha1)?;
@@ -277,7 +262,7 @@ fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Ou
         "{said}"
     );
     assert!(said.contains("\nhint: did you mean `name`?"), "{said}");
-    scene.lab.wait_for("the log to have it", WAIT_TIMEOUT, || {
+    cluster.wait_for("the log to have it", || {
         ha1.log_text().contains("config.reload_failed error=")
     })?;
     assert_eq!(reloads(ha1, "failure")?, Some(1.0));
@@ -293,7 +278,7 @@ fn a_file_with_a_mistake_changes_nothing_and_is_reported(sandbox: Sandbox) -> Ou
         .exit_with(&[1])?;
     assert!(said.contains("the file doesn't exist\nhint: "), "{said}");
 
-    answers(&scene, began, 50)?;
+    answers(&cluster, began, 50)?;
     assert_eq!((digest(ha1)?, term(ha1)?), (before, first_term));
     change(ha1, &original)?;
     assert_eq!(
@@ -315,16 +300,18 @@ fn node_socket(config: &str) -> String {
 }
 
 fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     for node in lab.nodes() {
         // Without `--node`, the name follows from the file.
         node.start_with(|command| {
             command.args(["run", "--config"]).arg(node.config());
         })?;
     }
-    let scene = Cluster::watch(lab)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::watch(lab)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let began = Instant::now();
     let before = digest(ha1)?;
@@ -344,16 +331,16 @@ fn another_name_for_the_node_is_refused(sandbox: Sandbox) -> Outcome {
         ),
         "{said}"
     );
-    answers(&scene, began, 50)?;
+    answers(&cluster, began, 50)?;
     assert_eq!(digest(ha1)?, before);
     assert_eq!(ha1.status()?["vips"][0]["base_priority"], 101);
     Ok(())
 }
 
 fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     ha1.command().args(["drain", "myweb/web1"]).succeed()?;
     ha1.command().args(["maint", "myweb/web2"]).succeed()?;
@@ -380,12 +367,8 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
         "{ready:?}"
     );
     ha1.command().args(["ready", "myweb/web2"]).succeed()?;
-    scene
-        .lab
-        .wait_for("web2 to be up by a new probe", WAIT_TIMEOUT, || {
-            is("web2", "ready", "up")
-        })?;
-    let [web1, web2] = answers(&scene, Instant::now(), 30)?;
+    cluster.wait_for("web2 to be up by a new probe", || is("web2", "ready", "up"))?;
+    let [web1, web2] = answers(&cluster, Instant::now(), 30)?;
     assert!(web1 == 0 && web2 > 0, "{web1} and {web2}");
     Ok(())
 }
@@ -393,12 +376,12 @@ fn operator_overrides_stay(sandbox: Sandbox) -> Outcome {
 fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbox) -> Outcome {
     let config =
         format!("{DEFAULT_CONFIG}[[check]]\nname = 'old'\ncommand = ['true']\ninterval = '50ms'\n");
-    let scene = Cluster::of(scene::with_file(sandbox, config))?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, config))?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let up = |check: &str| ha1.metric(&format!("chinthe_check_up{{check=\"{check}\"}}"));
-    scene.lab.wait_for("the old check", WAIT_TIMEOUT, || {
+    cluster.wait_for("the old check", || {
         up("old").is_ok_and(|up| up == Some(1.0))
     })?;
     let other = original
@@ -414,25 +397,25 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
         "{said}"
     );
     assert_eq!(up("old")?, None);
-    let ha2 = scene.node("ha2")?;
+    let ha2 = cluster.node("ha2")?;
     fs::write(ha2.machine().run_directory().join("well"), "")?;
     change(ha2, &other)?;
     // 103 - 10 is less than 102, the priority of the other node.
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
     assert_eq!(up("new")?, Some(0.0));
     change(ha1, &original)?;
     change(ha2, &original)?;
-    scene.await_home()?;
+    cluster.await_home()?;
     assert_eq!(up("new")?, None);
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let began = Instant::now();
     let original = file(ha1)?;
     let reload_cluster = |node: &Node| -> Result<(Option<i32>, String), Box<dyn Error>> {
@@ -463,47 +446,43 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
             && said.contains("\nalso reloaded: ha2 "),
         "{said}"
     );
-    scene.lab.wait_for("ha2 to follow", WAIT_TIMEOUT, || {
+    cluster.wait_for("ha2 to follow", || {
         reloads(ha2, "success").is_ok_and(|n| n == Some(1.0))
     })?;
-    scene
-        .lab
-        .wait_for("ha2 to show the same file", WAIT_TIMEOUT, || {
-            digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
-        })?;
-    scene
-        .lab
-        .wait_for("ha2 to log the origin of the reload", WAIT_TIMEOUT, || {
-            ha2.log_text().contains("by=\"operator on ha1\"")
-        })?;
+    cluster.wait_for("ha2 to show the same file", || {
+        digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
+    })?;
+    cluster.wait_for("ha2 to log the origin of the reload", || {
+        ha2.log_text().contains("by=\"operator on ha1\"")
+    })?;
 
     // The same from the other node. The requesting node doesn't reload a second time.
     fs::write(ha1.config(), &original)?;
     fs::write(ha2.config(), &original)?;
     assert_eq!(reload_cluster(ha2)?.0, Some(0));
-    scene.lab.wait_for("ha1 to follow", WAIT_TIMEOUT, || {
+    cluster.wait_for("ha1 to follow", || {
         digest(ha1).is_ok_and(|it| digest(ha2).is_ok_and(|is| is == it))
     })?;
-    answers(&scene, began, 50)?;
+    answers(&cluster, began, 50)?;
     assert_eq!(
         (reloads(ha1, "success")?, reloads(ha2, "success")?),
         (Some(2.0), Some(2.0))
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let began = Instant::now();
     let first_term = term(ha1)?;
-    let web1 = scene.lab.machine("web1")?.address();
-    let space = scene.lab.machine("client")?.namespace();
+    let web1 = cluster.lab.machine("web1")?.address();
+    let space = cluster.lab.machine("client")?.namespace();
     let ask = |port: u16| -> Result<String, std::io::Error> {
-        let mut stream = space.within(|| TcpStream::connect((scene::VIP, port)))?;
+        let mut stream = space.within(|| TcpStream::connect((cluster::VIP, port)))?;
         stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
         let mut answer = String::new();
@@ -529,7 +508,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         said.starts_with("reloaded: service second added (config "),
         "{said}"
     );
-    scene.lab.wait_for("the second service", WAIT_TIMEOUT, || {
+    cluster.wait_for("the second service", || {
         ask(8080).is_ok_and(|who| who == "web1")
     })?;
     let counted = |service: &str| {
@@ -550,14 +529,8 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         said.starts_with("reloaded: second: listen (config "),
         "{said}"
     );
-    scene.lab.wait_for("the new port", WAIT_TIMEOUT, || {
-        ask(8081).is_ok_and(|who| who == "web1")
-    })?;
-    scene
-        .lab
-        .wait_for("the old port to be closed", WAIT_TIMEOUT, || {
-            ask(8080).is_err()
-        })?;
+    cluster.wait_for("the new port", || ask(8081).is_ok_and(|who| who == "web1"))?;
+    cluster.wait_for("the old port to be closed", || ask(8080).is_err())?;
 
     let disabled = elsewhere.with_options("service.0", "enabled = false");
     let said = change(ha1, &disabled)?;
@@ -565,11 +538,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         said.starts_with("reloaded: second: enabled (config "),
         "{said}"
     );
-    scene
-        .lab
-        .wait_for("the disabled service to be closed", WAIT_TIMEOUT, || {
-            ask(8081).is_err()
-        })?;
+    cluster.wait_for("the disabled service to be closed", || ask(8081).is_err())?;
     let services = &ha1.status()?["services"];
     assert!(
         services[0].get("enabled").is_none() && services[1]["name"] == "second",
@@ -578,14 +547,12 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     assert_eq!(services[1]["enabled"], false);
     assert_eq!(counted("second")?, None);
     change(ha1, &elsewhere)?;
-    scene
-        .lab
-        .wait_for("the enabled service", WAIT_TIMEOUT, || {
-            ask(8081).is_ok_and(|who| who == "web1")
-        })?;
+    cluster.wait_for("the enabled service", || {
+        ask(8081).is_ok_and(|who| who == "web1")
+    })?;
 
     // If another program uses the port, the reload is refused and no listener changes.
-    let theirs = listen_on(scene.lab.machine("ha1")?, ("0.0.0.0", 8082))?;
+    let theirs = listen_on(cluster.lab.machine("ha1")?, ("0.0.0.0", 8082))?;
     fs::write(
         ha1.config(),
         both.with("service.0.listen.0", "0.0.0.0:8082"),
@@ -604,11 +571,9 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
         said.starts_with("reloaded: service second removed (config "),
         "{said}"
     );
-    scene
-        .lab
-        .wait_for("its port to be closed", WAIT_TIMEOUT, || ask(8081).is_err())?;
+    cluster.wait_for("its port to be closed", || ask(8081).is_err())?;
     assert_eq!(counted("second")?, None);
-    let [web1, web2] = answers(&scene, began, 100)?;
+    let [web1, web2] = answers(&cluster, began, 100)?;
     assert!(web1 > 0 && web2 > 0);
     assert_eq!(term(ha1)?, first_term);
     Ok(())

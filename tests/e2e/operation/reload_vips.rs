@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{ConfigSource, Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT, has_address};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, file, ready, reload, term};
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, has_address};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(vips_and_services_come_and_go_without_a_loss),
@@ -60,10 +60,10 @@ fn a_hundred_reloads_of_vips_and_services_leak_nothing(sandbox: Sandbox) -> Outc
 }
 
 fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Proxied))?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Proxied))?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     // A hundred reloads can take longer than the default timeouts, which would end the idle sessions.
     let timeouts = "timeout = { client = '10m', server = '10m' }";
     let original = file(ha1)?.with_options("service.1", timeouts);
@@ -73,42 +73,34 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let larger = with_second_vip(&original) + service;
     if reloads >= 100 {
         // The list of the latest 1000 events grows until it is full.
-        scene
+        cluster
             .lab
             .wait_for("a full list of events", WAIT_TIMEOUT * 9, || {
                 (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
-                scene::sum(ha1, "chinthe_config_reloads_total", &[])
+                cluster::sum(ha1, "chinthe_config_reloads_total", &[])
                     .is_ok_and(|count| count >= 1000.0)
             })?;
-        scene
-            .lab
-            .wait_for("the last of these reloads", WAIT_TIMEOUT, || {
-                change(ha1, &original).is_ok()
-            })?;
+        cluster.wait_for("the last of these reloads", || {
+            change(ha1, &original).is_ok()
+        })?;
     }
-    let sessions = scene.lab.sessions(20)?;
+    let sessions = cluster.lab.sessions(20)?;
     let began = Instant::now();
     let first_term = term(ha1)?;
     let mut before = [0.0; 2];
     for round in 0..reloads / 2 {
         assert!(change(ha1, &larger)?.contains("vip vi_2 added, service more added"));
         change(ha2, &larger)?;
-        scene
-            .lab
-            .wait_for("ha1 to hold the new VIP", WAIT_TIMEOUT, || {
-                has_address(ha1.machine(), SECOND)
-            })?;
-        let client = scene.lab.client(scene::requests_to((SECOND, 81)))?;
-        scene
-            .lab
-            .wait_for("an answer through it", WAIT_TIMEOUT, || {
-                client.first_answer().is_some()
-            })?;
+        cluster.wait_for("ha1 to hold the new VIP", || {
+            has_address(ha1.machine(), SECOND)
+        })?;
+        let client = cluster.lab.client(cluster::requests_to((SECOND, 81)))?;
+        cluster.wait_for("an answer through it", || client.first_answer().is_some())?;
         drop(client);
         change(ha2, &original)?;
         change(ha1, &original)?;
         // Its lease would last longer.
-        scene
+        cluster
             .lab
             .wait_for("its address to go", Duration::from_millis(1400), || {
                 !has_address(ha1.machine(), SECOND)
@@ -118,14 +110,12 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
         }
     }
     let mut after = before;
-    let answered = answers(&scene, began, 50)?;
+    let answered = answers(&cluster, began, 50)?;
     // Requests in flight have descriptors, too.
-    scene
-        .lab
-        .wait_for("no more descriptors than before", WAIT_TIMEOUT, || {
-            after = resources(ha1);
-            after[1] <= before[1] + 2.0
-        })?;
+    cluster.wait_for("no more descriptors than before", || {
+        after = resources(ha1);
+        after[1] <= before[1] + 2.0
+    })?;
     eprintln!(
         "{reloads} reloads in {:?}, answers {answered:?}; memory and descriptors {before:?}, then {after:?}",
         began.elapsed()
@@ -133,28 +123,24 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     assert!(after[0] < before[0] + 1e6, "{before:?}, then {after:?}");
     assert_eq!((sessions.finish().survived, term(ha1)?), (20, first_term));
     assert!(!ha1.metrics()?.contains("vi_2"));
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
     let began = Instant::now();
     let config = with_second_vip(&file(ha1)?);
     let has = |address| has_address(ha1.machine(), address);
     change(ha1, &config)?;
-    scene
-        .lab
-        .wait_for("the first address", WAIT_TIMEOUT, || has(SECOND))?;
+    cluster.wait_for("the first address", || has(SECOND))?;
     let config = config
         .with("vip.0.addresses.0", THIRD.to_string())
         .with_options("vip.0", "advertisement_interval = '90ms'");
     change(ha1, &config)?;
-    scene
-        .lab
-        .wait_for("the other address", WAIT_TIMEOUT, || has(THIRD))?;
+    cluster.wait_for("the other address", || has(THIRD))?;
     assert!(!has(SECOND));
 
     let config = config.with("vip.0.interface", "eth2");
@@ -176,20 +162,18 @@ fn a_vip_gets_other_addresses_and_another_interface(sandbox: Sandbox) -> Outcome
             .succeed();
         output.expect("ip works").contains(&THIRD.to_string())
     };
-    scene
-        .lab
-        .wait_for("the other interface", WAIT_TIMEOUT, || is_on("eth2"))?;
+    cluster.wait_for("the other interface", || is_on("eth2"))?;
     assert!(!is_on("eth1"));
-    answers(&scene, began, 50)?;
+    answers(&cluster, began, 50)?;
     Ok(())
 }
 
 fn an_address_changes_its_vip_after_its_old_holder_has_reloaded(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let has = |node: &Node, address| has_address(node.machine(), address);
     let third_vip = format!(
         "[[vip]]\nname = 'vi_3'\naddresses = ['192.168.56.72', '{THIRD}']\ninterface = 'eth1'\npriority = {{ ha2 = 200 }}\n"

@@ -11,10 +11,10 @@ use std::process::Command;
 use chinthe_lab::{Lab, Sandbox};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, has_vip};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_is_not_there).long(),
@@ -37,7 +37,7 @@ const HOST: i32 = 2;
 
 /// A lab without running daemons.
 fn start(sandbox: Sandbox) -> Result<Lab, chinthe_lab::LabError> {
-    scene::default_cluster(sandbox)
+    cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()
@@ -222,7 +222,7 @@ fn a_vip_that_was_left_behind_is_not_the_address_of_the_node(sandbox: Sandbox) -
     // The VIP is the first address of its subnet, and the kernel prefers it as the source of
     // packets.
     machine.remove_address(address)?;
-    machine.add_address(scene::VIP, 24)?;
+    machine.add_address(cluster::VIP, 24)?;
     machine.add_address(address, 24)?;
     ha1.start_with(|command| {
         command.args(["run", "--config"]).arg(ha1.config());

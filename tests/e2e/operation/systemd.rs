@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use chinthe_lab::Sandbox;
 use rustix::process::{Signal, kill_process};
 
+use crate::support::cluster::{self, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{self, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any
@@ -42,7 +42,7 @@ fn await_report(socket: &UnixDatagram, parts: &[&str]) -> Outcome {
 fn the_reports_follow_the_node_from_start_to_stop_and_commands_cannot_send_any(
     sandbox: Sandbox,
 ) -> Outcome {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
 use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_problem, problems};
 use crate::support::program::Program;
 use crate::support::reload::{answers, digest, ready, reload};
-use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced),
@@ -67,10 +67,10 @@ fn await_no_refusal(lab: &Lab) -> Outcome {
 }
 
 fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
     let began = Instant::now();
     let before = digest(ha1)?;
     let wrong_check = with_http_check(DEFAULT_CONFIG, "status = '204'");
@@ -120,7 +120,7 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
     );
     assert_eq!(reload(ha1)?.0, Some(1));
     assert_eq!(digest(ha1)?, before);
-    answers(&scene, began, 10)?;
+    answers(&cluster, began, 10)?;
 
     let printed = ha1
         .command()
@@ -137,10 +137,10 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
 fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    ready(&scene)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
     // The check runs as the daemon's user, who has to be able to write there.
     let directory = tempfile::tempdir()?;
     fs::set_permissions(&directory, fs::Permissions::from_mode(0o777))?;
@@ -174,7 +174,7 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
 
     // A drained node can't replace a holder that fails the check.
     // The command runs on `ha2`: it is ineligible already, so `ha1` couldn't tell when it has the drain.
-    let ha2 = scene.node("ha2")?;
+    let ha2 = cluster.node("ha2")?;
     ha2.command().args(["drain", "--node", "ha2"]).succeed()?;
     assert_has(
         &reload_all(lab, &only_on("192.168.56.22"), 1)?,
@@ -182,12 +182,12 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
     );
     reload_all(lab, DEFAULT_CONFIG, 0)?;
     ha2.command().args(["ready", "--node", "ha2"]).succeed()?;
-    scene.await_home()?;
+    cluster.await_home()?;
     assert_has(
         &reload_all(lab, &only_on("192.168.56.22"), 0)?,
         "warning: on `ha1`: the node can't hold `vi_1`",
     );
-    scene.await_holder("ha2", WAIT_TIMEOUT)?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
 
     ha2.command().args(["maint", "myweb/web1"]).succeed()?;
     let renamed = DEFAULT_CONFIG.with("service.0.backend.0.name", "first");
@@ -204,9 +204,9 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
 }
 
 fn reload_doctor_and_status_agree_about_a_port_of_another_program(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let lab = &scene.lab;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
     for (address, file) in [
         (
             "0.0.0.0:443",
@@ -235,7 +235,7 @@ fn the_trial_of_1000_silent_backends_takes_two_timeouts(sandbox: Sandbox) -> Out
         format!("[[service.backend]]\nname = 'web{number}'\naddress = '192.168.56.11:80'\n")
     });
     let file = DEFAULT_CONFIG.to_owned() + &backends.collect::<String>();
-    let lab = scene::with_file(sandbox, file.clone()).start()?;
+    let lab = cluster::with_file(sandbox, file.clone()).start()?;
     lab.wait_for("the nodes to be ready", WAIT_TIMEOUT, || {
         lab.nodes().iter().all(is_ready)
     })?;

@@ -12,6 +12,7 @@ use chinthe_lab::{ClientPlan, ConfigSource, Node, Sandbox, TARGET};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::operation::reload_vips::with_second_vip;
+use crate::support::cluster::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 use crate::support::echo::{assert_all_survive, listen_on};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -20,7 +21,6 @@ use crate::support::program::Program;
 use crate::support::reload::tell;
 use crate::support::reload::{INSTALLED, install};
 use crate::support::reload::{answers, change, digest, file, ready, term};
-use crate::support::scene::{self, CHINTHE, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(upgrades_of_all_nodes_lose_no_request_and_no_connection),
@@ -76,16 +76,16 @@ fn has_ended(process: Pid) -> bool {
 }
 
 /// Checks that no request has failed since `began`, and that ha1 has held the VIP all the time.
-fn assert_untouched(scene: &Cluster, began: Instant, first_term: u64) -> Outcome {
-    answers(scene, Instant::now(), 40)?;
+fn assert_untouched(cluster: &Cluster, began: Instant, first_term: u64) -> Outcome {
+    answers(cluster, Instant::now(), 40)?;
     eprintln!(
         "answers {:?}, longest gap {:?}",
-        answers(scene, began, 40)?,
-        scene.client.gap(began)
+        answers(cluster, began, 40)?,
+        cluster.client.gap(began)
     );
-    scene.await_home()?;
-    assert_eq!(term(scene.node("ha1")?)?, first_term);
-    scene.assert_one_answerer();
+    cluster.await_home()?;
+    assert_eq!(term(cluster.node("ha1")?)?, first_term);
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -95,19 +95,19 @@ fn start(
     config: ConfigSource,
 ) -> Result<(Cluster, Instant, u64), Box<dyn Error>> {
     install(CHINTHE)?;
-    let scene = Cluster::of(
-        scene::default_cluster(sandbox)
+    let cluster = Cluster::of(
+        cluster::default_cluster(sandbox)
             .program(INSTALLED)
             .nodes(nodes)
             .config(config),
     )?;
-    ready(&scene)?;
-    let term = term(scene.node("ha1")?)?;
-    Ok((scene, Instant::now(), term))
+    ready(&cluster)?;
+    let term = term(cluster.node("ha1")?)?;
+    Ok((cluster, Instant::now(), term))
 }
 
 fn upgrades_of_all_nodes_lose_no_request_and_no_connection(sandbox: Sandbox) -> Outcome {
-    upgrade_repeatedly(sandbox, 1, scene::requests_to(TARGET))
+    upgrade_repeatedly(sandbox, 1, cluster::requests_to(TARGET))
 }
 
 fn twenty_upgrades_in_a_row_lose_nothing_under_load(sandbox: Sandbox) -> Outcome {
@@ -116,44 +116,38 @@ fn twenty_upgrades_in_a_row_lose_nothing_under_load(sandbox: Sandbox) -> Outcome
 
 /// Upgrades the holder so many times, and then each node once.
 fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Outcome {
-    let (mut scene, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
-    scene.parts.client = scene.lab.client(plan)?;
-    let ha1 = scene.node("ha1")?;
+    let (mut cluster, began, term) = start(sandbox, 3, ConfigSource::Proxied)?;
+    cluster.parts.client = cluster.lab.client(plan)?;
+    let ha1 = cluster.node("ha1")?;
     let mut sessions = Vec::new();
     let mut old = Vec::new();
-    for node in std::iter::repeat_n(ha1, upgrades).chain(scene.lab.nodes().iter().rev()) {
-        sessions.push(scene.lab.sessions(5)?);
+    for node in std::iter::repeat_n(ha1, upgrades).chain(cluster.lab.nodes().iter().rev()) {
+        sessions.push(cluster.lab.sessions(5)?);
         old.push(upgrade(node)?);
     }
-    let open = || scene::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
-    scene
-        .lab
-        .wait_for("the old connections to be counted", WAIT_TIMEOUT, || {
-            open() >= 5.0 * sessions.len() as f64
-        })?;
-    assert_untouched(&scene, began, term)?;
+    let open = || cluster::sum(ha1, "chinthe_service_connections_active", &[]).unwrap_or_default();
+    cluster.wait_for("the old connections to be counted", || {
+        open() >= 5.0 * sessions.len() as f64
+    })?;
+    assert_untouched(&cluster, began, term)?;
     std::thread::scope(|scope| {
         for sessions in sessions {
             scope.spawn(|| assert_all_survive(sessions));
         }
     });
-    scene
-        .lab
-        .wait_for("the old daemons to end", WAIT_TIMEOUT, || {
-            old.iter().copied().all(has_ended)
-        })?;
-    scene
-        .lab
-        .wait_for("a status without problems", WAIT_TIMEOUT, || {
-            run(ha1, &["status"]).is_ok()
-        })?;
-    scene.moves_to("ha2", |_| ha1.kill9_daemon())?;
+    cluster.wait_for("the old daemons to end", || {
+        old.iter().copied().all(has_ended)
+    })?;
+    cluster.wait_for("a status without problems", || {
+        run(ha1, &["status"]).is_ok()
+    })?;
+    cluster.moves_to("ha2", |_| ha1.kill9_daemon())?;
     Ok(())
 }
 
 fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
-    let ha1 = scene.node("ha1")?;
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
+    let ha1 = cluster.node("ha1")?;
     change(
         ha1,
         &file(ha1)?.with_item("service.0.listen.1", "0.0.0.0:20000-20799"),
@@ -162,7 +156,7 @@ fn a_reload_that_opens_hundreds_of_ports_moves_no_vip(sandbox: Sandbox) -> Outco
     ha1.machine()
         .namespace()
         .within(|| TcpStream::connect("192.168.56.21:20799"))?;
-    assert_untouched(&scene, began, term)
+    assert_untouched(&cluster, began, term)
 }
 
 fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
@@ -170,32 +164,32 @@ fn the_grants_of_a_majority_stay_valid(sandbox: Sandbox) -> Outcome {
     let config = DEFAULT_CONFIG
         .with_options("cluster", "quorum = 'majority'")
         .with_options("cluster.nodes", "ha3 = '192.168.56.23'");
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(config))?;
-    for node in scene.lab.nodes() {
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Text(config))?;
+    for node in cluster.lab.nodes() {
         upgrade(node)?;
         change(node, &with_second_vip(&file(node)?))?;
-        answers(&scene, Instant::now(), 40)?;
+        answers(&cluster, Instant::now(), 40)?;
     }
-    assert_untouched(&scene, began, term)
+    assert_untouched(&cluster, began, term)
 }
 
 fn connections_that_the_kernel_forwards_outlast_reload_upgrade_and_restart(
     sandbox: Sandbox,
 ) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Kernel)?;
-    let ha1 = scene.node("ha1")?;
-    let sessions = scene.lab.sessions(20)?;
-    for node in scene.lab.nodes() {
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Kernel)?;
+    let ha1 = cluster.node("ha1")?;
+    let sessions = cluster.lab.sessions(20)?;
+    for node in cluster.lab.nodes() {
         change(node, &with_second_vip(&file(node)?))?;
         upgrade(node)?;
     }
-    assert_untouched(&scene, began, term)?;
+    assert_untouched(&cluster, began, term)?;
     let restarted = Instant::now();
-    scene.moves_to("ha2", |_| ha1.terminate())?;
-    scene.moves_to("ha1", |_| ha1.start())?;
+    cluster.moves_to("ha2", |_| ha1.terminate())?;
+    cluster.moves_to("ha1", |_| ha1.start())?;
     // A request whose first packet is lost fails after a second.
-    answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
-    assert_eq!(scene.client.tally(restarted).failed(), 0);
+    answers(&cluster, Instant::now() + Duration::from_secs(1), 1)?;
+    assert_eq!(cluster.client.tally(restarted).failed(), 0);
     assert_all_survive(sessions);
     Ok(())
 }
@@ -204,12 +198,12 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     let config = DEFAULT_CONFIG.with("service.0.check.fall", 100);
     let udp = "[[service]]\nname = 'dns'\nprotocol = 'udp'\nlisten = ['*:53']\ncheck = { type = 'none' }\n\
                [[service.backend]]\nname = 'local'\naddress = '127.0.0.1:5353'\n";
-    let (scene, _, term) = start(sandbox, 1, ConfigSource::Text(config + udp))?;
-    let ha1 = scene.node("ha1")?;
+    let (cluster, _, term) = start(sandbox, 1, ConfigSource::Text(config + udp))?;
+    let ha1 = cluster.node("ha1")?;
     run(ha1, &["drain", "myweb/web2", "--for", "1h"])?;
-    answers(&scene, Instant::now(), 50)?;
+    answers(&cluster, Instant::now(), 50)?;
     // A daemon without the old health state would decide by its first check.
-    scene.lab.web("web2")?.stop()?;
+    cluster.lab.web("web2")?.stop()?;
     ha1.machine().add_address([192, 168, 56, 31], 24)?;
     let began = Instant::now();
     let original = file(ha1)?;
@@ -231,7 +225,7 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
             .is_ok()
     };
     assert!(reaches_admin());
-    answers(&scene, Instant::now(), 50)?;
+    answers(&cluster, Instant::now(), 50)?;
 
     let other = original
         .with_text("56.21", "56.31")
@@ -246,11 +240,7 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
         status["cluster"] == "other" && status["members"][0]["address"] == "192.168.56.31",
         "{status}"
     );
-    scene
-        .lab
-        .wait_for("the old admin address to close", WAIT_TIMEOUT, || {
-            !reaches_admin()
-        })?;
+    cluster.wait_for("the old admin address to close", || !reaches_admin())?;
     assert!(
         web2()?["admin"] == "drain" && web2()?["health"] == "up",
         "{}",
@@ -263,25 +253,25 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
     socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
     socket.send_to(b"query", "127.0.0.1:53")?;
     assert_eq!(socket.recv(&mut [0; 16])?, 5);
-    assert_untouched(&scene, began, term)?;
+    assert_untouched(&cluster, began, term)?;
     change(
         ha1,
         &file(ha1)?.with("service.0.listen.0", "192.168.56.69:80"),
     )?;
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }
 
 fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     sandbox: Sandbox,
 ) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
-    let ha1 = scene.node("ha1")?;
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let ha1 = cluster.node("ha1")?;
     let daemon = ha1.daemon()?;
     let original = file(ha1)?;
     assert!(run(ha1, &["upgrade", "--if-new"])?.starts_with("reloaded: no changes"));
     // The failback at the end needs equal files.
     let changed = format!("{original}[admin]\nnode_port = 7782\n");
-    change(scene.node("ha2")?, &changed)?;
+    change(cluster.node("ha2")?, &changed)?;
     for broken in ["/bin/false", "/nonexistent", "/etc/passwd"] {
         install(broken)?;
         let error = run(ha1, &["upgrade", "--if-new"]).expect_err("it is no daemon");
@@ -302,11 +292,9 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
     install(&next)?;
     fs::write(ha1.config(), "[cluster")?;
     assert!(run(ha1, &["upgrade"]).is_err_and(|error| error.starts_with("error: ")));
-    scene
-        .lab
-        .wait_for("only the old daemon to be left", WAIT_TIMEOUT, || {
-            ha1.daemon().ok() == Some(daemon)
-        })?;
+    cluster.wait_for("only the old daemon to be left", || {
+        ha1.daemon().ok() == Some(daemon)
+    })?;
 
     change(ha1, &changed)?;
     kill_process(ha1.launcher()?, Signal::USR2)?;
@@ -318,19 +306,17 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
             .into_iter()
             .all(|process| process.is_ok_and(is_new))
     };
-    scene
-        .lab
-        .wait_for("all processes to be the new program", WAIT_TIMEOUT, || {
-            are_new() && has_ended(daemon)
-        })?;
-    assert_untouched(&scene, began, term)?;
+    cluster.wait_for("all processes to be the new program", || {
+        are_new() && has_ended(daemon)
+    })?;
+    assert_untouched(&cluster, began, term)?;
     assert!(ha1.is_named()?);
     ha1.machine()
         .namespace()
         .within(|| TcpStream::connect("192.168.56.21:7782"))?;
 
-    scene.moves_to("ha2", |_| ha1.crash())?;
-    scene.await_home()?;
+    cluster.moves_to("ha2", |_| ha1.crash())?;
+    cluster.await_home()?;
     upgrade(ha1)?;
     ha1.terminate()?;
     assert!(ha1.wait_exit(WAIT_TIMEOUT)?.success());
@@ -338,33 +324,31 @@ fn a_broken_program_changes_nothing_and_a_working_one_replaces_all_processes(
 }
 
 fn old_connections_outlast_a_planned_move_but_not_their_drain_timeout(sandbox: Sandbox) -> Outcome {
-    let (scene, ..) = start(sandbox, 2, ConfigSource::Proxied)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
-    let lasting = scene.lab.sessions(10)?;
+    let (cluster, ..) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let lasting = cluster.lab.sessions(10)?;
     upgrade(ha1)?;
-    scene.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
+    cluster.moves_to("ha2", |lab| tell(lab, &["move", "vi_1", "ha2"]))?;
     upgrade(ha1)?;
 
     change(
         ha2,
         &file(ha2)?.with_options("service.*", "drain_timeout = '2s'"),
     )?;
-    let expiring = scene.lab.sessions(10)?;
+    let expiring = cluster.lab.sessions(10)?;
     let old = upgrade(ha2)?;
-    scene
-        .lab
-        .wait_for("the old daemon to end", WAIT_TIMEOUT, || has_ended(old))?;
+    cluster.wait_for("the old daemon to end", || has_ended(old))?;
     assert_all_survive(lasting);
     assert!(expiring.finish().survived < 10);
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let before = digest(ha1)?;
     let config = file(ha1)? + "[proxy]\nworkers = 3\n[admin]\nlisten = '127.0.0.1:7799'\n";
     for node in [ha1, ha2] {
@@ -377,12 +361,12 @@ fn a_cluster_gets_new_daemons_on_all_nodes_or_on_none(sandbox: Sandbox) -> Outco
     drop(occupied);
     run(ha1, &["reload", "--cluster"])?;
     assert!(digest(ha1)? != before && digest(ha2)? == digest(ha1)?);
-    assert_untouched(&scene, began, term)
+    assert_untouched(&cluster, began, term)
 }
 
 fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandbox) -> Outcome {
-    let (scene, ..) = start(sandbox, 1, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
-    let ha1 = scene.node("ha1")?;
+    let (cluster, ..) = start(sandbox, 1, ConfigSource::Text(DEFAULT_CONFIG.into()))?;
+    let ha1 = cluster.node("ha1")?;
     // The launcher has to keep the files of a reload, also when it becomes another program.
     let working = file(ha1)?.with("vip.0.priority.ha1", 102);
     change(ha1, &working)?;
@@ -396,13 +380,11 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     let crash_and_expect = |reason: &str| -> Outcome {
         let daemon = ha1.daemon()?;
         ha1.crash()?;
-        scene
-            .lab
-            .wait_for("another daemon to report the file", WAIT_TIMEOUT, || {
-                ha1.daemon().is_ok_and(|other| other != daemon)
-                    && run(ha1, &["status"])
-                        .is_err_and(|text| text.contains("has refused") && text.contains(reason))
-            })?;
+        cluster.wait_for("another daemon to report the file", || {
+            ha1.daemon().is_ok_and(|other| other != daemon)
+                && run(ha1, &["status"])
+                    .is_err_and(|text| text.contains("has refused") && text.contains(reason))
+        })?;
         assert_eq!(digest(ha1)?, before);
         Ok(())
     };
@@ -448,26 +430,26 @@ fn a_refused_file_is_applied_by_no_reload_no_upgrade_and_no_crash(sandbox: Sandb
     // A crash does not apply a valid file either.
     fs::write(ha1.config(), working.with("vip.0.priority.ha1", 103))?;
     crash_and_expect("the files differ")?;
-    scene.await_home()?;
+    cluster.await_home()?;
     run(ha1, &["reload"])?;
     assert_ne!(digest(ha1)?, before);
     Ok(())
 }
 
 fn a_long_interval_keeps_vip_and_connections(sandbox: Sandbox) -> Outcome {
-    let (scene, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
-    let ha1 = scene.node("ha1")?;
-    let sessions = scene.lab.sessions(5)?;
+    let (cluster, began, term) = start(sandbox, 2, ConfigSource::Proxied)?;
+    let ha1 = cluster.node("ha1")?;
+    let sessions = cluster.lab.sessions(5)?;
     change(
         ha1,
         &file(ha1)?.with_options("vip.0", "advertisement_interval = '40s'"),
     )?;
     // The fence of a new guard is open for less than this.
-    let outlast_fence = || answers(&scene, Instant::now() + Duration::from_secs(2), 1);
+    let outlast_fence = || answers(&cluster, Instant::now() + Duration::from_secs(2), 1);
     outlast_fence()?;
     upgrade(ha1)?;
     outlast_fence()?;
-    assert_untouched(&scene, began, term)?;
+    assert_untouched(&cluster, began, term)?;
     assert_all_survive(sessions);
     Ok(())
 }
@@ -489,34 +471,34 @@ fn the_previous_release_serves_until_all_its_nodes_are_restarted(sandbox: Sandbo
     install(&previous)?;
     // Without probes, only the unreadable messages show that the VIP may have a holder.
     let text = DEFAULT_CONFIG.with_options("vip.0", "probe = 'none'");
-    let builder = scene::default_cluster(sandbox).program(INSTALLED);
-    let scene = Cluster::of(builder.config(ConfigSource::Text(text)))?;
-    ready(&scene)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let builder = cluster::default_cluster(sandbox).program(INSTALLED);
+    let cluster = Cluster::of(builder.config(ConfigSource::Text(text)))?;
+    ready(&cluster)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let began = Instant::now();
     let first_term = term(ha1)?;
     install(CHINTHE)?;
     let refusal = run(ha1, &["upgrade"]).expect_err("the versions are incompatible");
     assert!(refusal.contains("systemctl restart chinthe"), "{refusal}");
-    assert_untouched(&scene, began, first_term)?;
+    assert_untouched(&cluster, began, first_term)?;
 
     ha2.terminate()?;
     ha2.start()?;
-    await_problem(&scene.lab, "ha2", "peer_refused", &["`ha1`", "version"])?;
+    await_problem(&cluster.lab, "ha2", "peer_refused", &["`ha1`", "version"])?;
     await_problem(
-        &scene.lab,
+        &cluster.lab,
         "ha2",
         "vip_without_holder",
         &["incompatible version"],
     )?;
-    assert!(scene::has_vip(ha1.machine()) && !scene::has_vip(ha2.machine()));
+    assert!(cluster::has_vip(ha1.machine()) && !cluster::has_vip(ha2.machine()));
 
-    scene.moves_to("ha2", |_| ha1.terminate())?;
+    cluster.moves_to("ha2", |_| ha1.terminate())?;
     ha1.start()?;
-    scene.await_home()?;
-    await_none(&scene.lab, &["ha1", "ha2"])?;
-    scene.assert_one_answerer();
+    cluster.await_home()?;
+    await_none(&cluster.lab, &["ha1", "ha2"])?;
+    cluster.assert_one_answerer();
 
     install(&previous)?;
     run(ha1, &["upgrade"]).expect_err("a downgrade is refused, too");
@@ -524,7 +506,7 @@ fn the_previous_release_serves_until_all_its_nodes_are_restarted(sandbox: Sandbo
 }
 
 fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).start()?;
+    let lab = cluster::default_cluster(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
     let events = run(ha1, &["events"])?;

@@ -10,10 +10,10 @@ use chinthe_lab::{Lab, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, backend};
 use crate::support::harness::{Outcome, Test, peers_are_required, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::{file, force};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(
@@ -86,7 +86,7 @@ fn start(
         .split_once("[[service.backend]]")
         .ok_or("no backends")?;
     let config = format!("{cluster}[[service.backend]]\nname = \"web\"\naddress = \"{address}\"\n");
-    let lab = scene::with_file(sandbox, config)
+    let lab = cluster::with_file(sandbox, config)
         .backends(3)
         .without_daemons()
         .start()?;
@@ -112,22 +112,20 @@ fn start(
 
 /// Waits until the client gets answers of exactly these web servers. No request that begins after
 /// `since` may fail.
-fn await_answers(scene: &Cluster, since: Instant, webs: &[&str]) -> Outcome {
+fn await_answers(cluster: &Cluster, since: Instant, webs: &[&str]) -> Outcome {
     let mut began = Instant::now();
-    scene
-        .lab
-        .wait_for(&format!("answers of {webs:?}"), WAIT_TIMEOUT, || {
-            let tally = scene.client.tally(began);
-            if tally
-                .answers
-                .keys()
-                .any(|web| !webs.contains(&web.as_str()))
-            {
-                began = Instant::now();
-            }
-            tally.answers.len() == webs.len() && tally.answered() > 50
-        })?;
-    let tally = scene.client.tally(since);
+    cluster.wait_for(&format!("answers of {webs:?}"), || {
+        let tally = cluster.client.tally(began);
+        if tally
+            .answers
+            .keys()
+            .any(|web| !webs.contains(&web.as_str()))
+        {
+            began = Instant::now();
+        }
+        tally.answers.len() == webs.len() && tally.answered() > 50
+    })?;
+    let tally = cluster.client.tally(since);
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(())
 }
@@ -138,33 +136,33 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     const WEB1: &str = "--host-record=web.test,192.168.56.11";
     const WEB2: &str = "--host-record=web.test,192.168.56.12";
     const WEB3: &str = "--host-record=web.test,192.168.56.13";
-    let Some((scene, server)) = start(sandbox, "web.test:80", &[WEB1, WEB2])? else {
+    let Some((cluster, server)) = start(sandbox, "web.test:80", &[WEB1, WEB2])? else {
         return Ok(());
     };
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let began = Instant::now();
-    await_answers(&scene, began, &["web1", "web2"])?;
-    let server = server.replace(&scene.lab, &[WEB2, WEB3])?;
-    await_answers(&scene, began, &["web2", "web3"])?;
-    let server = server.replace(&scene.lab, &[WEB1])?;
-    await_answers(&scene, began, &["web1"])?;
-    let server = server.replace(&scene.lab, &[WEB1, WEB2])?;
-    await_answers(&scene, began, &["web1", "web2"])?;
+    await_answers(&cluster, began, &["web1", "web2"])?;
+    let server = server.replace(&cluster.lab, &[WEB2, WEB3])?;
+    await_answers(&cluster, began, &["web2", "web3"])?;
+    let server = server.replace(&cluster.lab, &[WEB1])?;
+    await_answers(&cluster, began, &["web1"])?;
+    let server = server.replace(&cluster.lab, &[WEB1, WEB2])?;
+    await_answers(&cluster, began, &["web1", "web2"])?;
 
     server.hang()?;
     let failed = "backend.lookup_failed service=\"myweb\" backend=\"web\" name=\"web.test:80\"";
-    scene.lab.wait_for("a failed lookup", WAIT_TIMEOUT, || {
+    cluster.wait_for("a failed lookup", || {
         let is_shown = backend(ha1, "web").is_ok_and(|web| web["lookup_failure"].is_string());
         is_shown && ha1.log_text().contains(failed)
     })?;
-    await_answers(&scene, began, &["web1", "web2"])?;
+    await_answers(&cluster, began, &["web1", "web2"])?;
     // The health checks of the last known addresses continue.
-    scene.lab.web("web1")?.stop()?;
+    cluster.lab.web("web1")?.stop()?;
     let stopped = Instant::now();
     let is_down = |endpoint: &Value| {
         endpoint["address"] == "192.168.56.11:80" && endpoint["reason"] == "refused"
     };
-    scene.lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
+    cluster.wait_for("web1 to be down", || {
         backend(ha1, "web").is_ok_and(|web| {
             web["health"] == "up"
                 && web["endpoints"]
@@ -174,9 +172,7 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     })?;
     let await_event = |name: &str| {
         let event = format!(r#"{name} service="myweb" backend="web" address="192.168.56.11:80""#);
-        scene
-            .lab
-            .wait_for(name, WAIT_TIMEOUT, || ha1.log_text().contains(&event))
+        cluster.wait_for(name, || ha1.log_text().contains(&event))
     };
     await_event("backend.address_down")?;
     let metrics = ha1.metrics()?;
@@ -187,15 +183,15 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     ] {
         assert!(metrics.contains(series), "{series}");
     }
-    scene.lab.web("web1")?.start()?;
-    await_answers(&scene, stopped, &["web1", "web2"])?;
+    cluster.lab.web("web1")?.start()?;
+    await_answers(&cluster, stopped, &["web1", "web2"])?;
     await_event("backend.address_up")?;
     // The new addresses have awaited `rise` without an event.
     assert_eq!(ha1.log_text().matches("backend.address_down").count(), 1);
 
-    let _server = server.replace(&scene.lab, &[WEB3])?;
-    await_answers(&scene, stopped, &["web3"])?;
-    scene.assert_one_answerer();
+    let _server = server.replace(&cluster.lab, &[WEB3])?;
+    await_answers(&cluster, stopped, &["web3"])?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -208,23 +204,23 @@ fn srv_records_give_ports_weights_and_priorities(sandbox: Sandbox) -> Outcome {
         "--host-record=web2.test,192.168.56.12",
         "--host-record=web3.test,192.168.56.13",
     ];
-    let Some((scene, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else {
+    let Some((cluster, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else {
         return Ok(());
     };
     let began = Instant::now();
-    await_answers(&scene, began, &["web1", "web2"])?;
-    let [web1, web2] = ["web1", "web2"].map(|web| scene.client.tally(began).answers[web] as f64);
+    await_answers(&cluster, began, &["web1", "web2"])?;
+    let [web1, web2] = ["web1", "web2"].map(|web| cluster.client.tally(began).answers[web] as f64);
     assert!(
         (2.5..3.5).contains(&(web1 / web2)),
         "{web1} and {web2} answers"
     );
     for web in ["web1", "web2"] {
-        scene.lab.web(web)?.stop()?;
+        cluster.lab.web(web)?.stop()?;
     }
     let stopped = Instant::now();
-    await_answers(&scene, stopped, &["web3"])?;
-    scene.lab.web("web2")?.start()?;
-    await_answers(&scene, stopped, &["web2"])
+    await_answers(&cluster, stopped, &["web3"])?;
+    cluster.lab.web("web2")?.start()?;
+    await_answers(&cluster, stopped, &["web2"])
 }
 
 fn a_reload_limits_each_host_of_a_name_to_a_family(sandbox: Sandbox) -> Outcome {
@@ -234,10 +230,10 @@ fn a_reload_limits_each_host_of_a_name_to_a_family(sandbox: Sandbox) -> Outcome 
         "--host-record=web1.test,192.168.56.11,2001:db8::11",
         "--host-record=web2.test,192.168.56.12",
     ];
-    let Some((scene, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else {
+    let Some((cluster, _server)) = start(sandbox, "_http._tcp.web.test", &RECORDS)? else {
         return Ok(());
     };
-    let ha1 = scene.node("ha1")?;
+    let ha1 = cluster.node("ha1")?;
     let original = file(ha1)?;
     let missing = "`web2.test` has no address of the family ipv6";
     for (family, expected, failure) in [
@@ -258,9 +254,7 @@ fn a_reload_limits_each_host_of_a_name_to_a_family(sandbox: Sandbox) -> Outcome 
                 .collect();
             addresses == expected && web["lookup_failure"].as_str() == failure
         };
-        scene.lab.wait_for(family, WAIT_TIMEOUT, || {
-            backend(ha1, "web").is_ok_and(is_expected)
-        })?;
+        cluster.wait_for(family, || backend(ha1, "web").is_ok_and(is_expected))?;
     }
     Ok(())
 }

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use chinthe_lab::{Client, ClientPlan, Exchange, ExchangeFailure, Lab, LabError, Sandbox, TARGET};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, sum};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, sum};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -26,8 +26,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(at_500_requests_per_second_no_request_waits_for_a_backend_without_a_cable).heavy(),
 ];
 
-fn is(scene: &Cluster, node: &str, web: &str, health: &str) -> bool {
-    scene
+fn is(cluster: &Cluster, node: &str, web: &str, health: &str) -> bool {
+    cluster
         .node(node)
         .and_then(|node| backend(node, web))
         .is_ok_and(|backend| backend["health"] == health)
@@ -36,7 +36,9 @@ fn is(scene: &Cluster, node: &str, web: &str, health: &str) -> bool {
 /// Without clients, each connection that a web server receives is a health check. Only one node
 /// runs: when a holder loses a backend, the other nodes check it once more.
 fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: Sandbox) -> Outcome {
-    let lab = scene::default_cluster(sandbox).without_daemons().start()?;
+    let lab = cluster::default_cluster(sandbox)
+        .without_daemons()
+        .start()?;
     let node = lab.node("ha2")?;
     node.start()?;
     let is = |health: &str| backend(node, "web1").is_ok_and(|backend| backend["health"] == health);
@@ -100,29 +102,23 @@ fn a_stopped_web_server_is_down_after_three_checks_and_up_after_two(sandbox: San
 }
 
 fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> Outcome {
-    let mut scene = scene::start(sandbox)?;
-    scene.lab.web("web1")?.stop()?;
+    let mut cluster = cluster::start(sandbox)?;
+    cluster.lab.web("web1")?.stop()?;
     // Its connections ended with it. New ones get another backend.
     let stopped = Instant::now();
-    scene.lab.wait_for("web1 to be down", WAIT_TIMEOUT, || {
-        is(&scene, "ha1", "web1", "down")
-    })?;
+    cluster.wait_for("web1 to be down", || is(&cluster, "ha1", "web1", "down"))?;
     let down = Instant::now();
-    scene.lab.web("web1")?.start()?;
-    scene.lab.wait_for("web1 to be up", WAIT_TIMEOUT, || {
-        is(&scene, "ha1", "web1", "up")
-    })?;
+    cluster.lab.web("web1")?.start()?;
+    cluster.wait_for("web1 to be up", || is(&cluster, "ha1", "web1", "up"))?;
     let back = Instant::now();
-    scene
-        .lab
-        .wait_for("web1 to answer clients", WAIT_TIMEOUT, || {
-            scene.client.tally(back).answers.contains_key("web1")
-                && scene.client.tally(stopped).answered() > 100
-        })?;
-    scene.parts.client.finish();
-    let tally = scene.client.tally(stopped);
+    cluster.wait_for("web1 to answer clients", || {
+        cluster.client.tally(back).answers.contains_key("web1")
+            && cluster.client.tally(stopped).answered() > 100
+    })?;
+    cluster.parts.client.finish();
+    let tally = cluster.client.tally(stopped);
     assert_eq!(tally.failed(), 0, "{tally:?}");
-    let early = scene
+    let early = cluster
         .client
         .exchanges(stopped)
         .into_iter()
@@ -132,17 +128,17 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
         early.is_none(),
         "a stopped server can't have answered: {early:?}"
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     assert!(
         sum(
-            scene.node("ha1")?,
+            cluster.node("ha1")?,
             "chinthe_service_connections_rejected_total",
             &[]
         )? < 0.5
     );
     assert!(
         sum(
-            scene.node("ha1")?,
+            cluster.node("ha1")?,
             "chinthe_backend_connect_failures_total",
             &["backend=\"web1\"", "reason=\"refused\""]
         )? > 0.0
@@ -151,73 +147,61 @@ fn no_request_fails_when_a_web_server_stops_and_comes_back(sandbox: Sandbox) -> 
 }
 
 fn no_request_fails_when_a_web_server_loses_its_cable(sandbox: Sandbox) -> Outcome {
-    let mut scene = scene::start(sandbox)?;
-    scene.lab.machine("web2")?.unplug()?;
+    let mut cluster = cluster::start(sandbox)?;
+    cluster.lab.machine("web2")?.unplug()?;
     let unplugged = Instant::now();
-    scene.lab.wait_for("web2 to be down", WAIT_TIMEOUT, || {
-        is(&scene, "ha1", "web2", "down")
-    })?;
-    scene.lab.machine("web2")?.plug()?;
-    scene.lab.wait_for("web2 to be up", WAIT_TIMEOUT, || {
-        is(&scene, "ha1", "web2", "up")
-    })?;
+    cluster.wait_for("web2 to be down", || is(&cluster, "ha1", "web2", "down"))?;
+    cluster.lab.machine("web2")?.plug()?;
+    cluster.wait_for("web2 to be up", || is(&cluster, "ha1", "web2", "up"))?;
     let back = Instant::now();
-    scene
-        .lab
-        .wait_for("web2 to answer clients", WAIT_TIMEOUT, || {
-            scene.client.tally(back).answers.contains_key("web2")
-        })?;
-    scene.parts.client.finish();
-    let tally = scene.client.tally(unplugged);
+    cluster.wait_for("web2 to answer clients", || {
+        cluster.client.tally(back).answers.contains_key("web2")
+    })?;
+    cluster.parts.client.finish();
+    let tally = cluster.client.tally(unplugged);
     assert_eq!(tally.failed(), 0, "{tally:?}");
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outcome {
-    let mut scene = scene::start(sandbox)?;
+    let mut cluster = cluster::start(sandbox)?;
     for web in ["web1", "web2"] {
-        scene.lab.web(web)?.stop()?;
+        cluster.lab.web(web)?.stop()?;
     }
     for node in ["ha1", "ha2"] {
         for web in ["web1", "web2"] {
-            scene
-                .lab
-                .wait_for("both backends to be down", WAIT_TIMEOUT, || {
-                    is(&scene, node, web, "down")
-                })?;
+            cluster.wait_for("both backends to be down", || {
+                is(&cluster, node, web, "down")
+            })?;
         }
     }
     // The last clients that wait are closed when the queue timeout is over.
     let waiting = Instant::now();
-    scene
-        .lab
-        .wait_for("the end of the queue timeout", WAIT_TIMEOUT, || {
-            scene
-                .client
-                .tally(waiting)
-                .failures
-                .contains_key(&ExchangeFailure::Empty)
-        })?;
+    cluster.wait_for("the end of the queue timeout", || {
+        cluster
+            .client
+            .tally(waiting)
+            .failures
+            .contains_key(&ExchangeFailure::Empty)
+    })?;
     let down = Instant::now();
-    scene
-        .lab
-        .wait_for("clients to be turned away", WAIT_TIMEOUT, || {
-            scene.client.tally(down).failed() > 20
-        })?;
-    scene.parts.client.finish();
-    let tally = scene.client.tally(down);
+    cluster.wait_for("clients to be turned away", || {
+        cluster.client.tally(down).failed() > 20
+    })?;
+    cluster.parts.client.finish();
+    let tally = cluster.client.tally(down);
     let closed =
         |kind: &ExchangeFailure| matches!(kind, ExchangeFailure::Empty | ExchangeFailure::Reset);
     assert!(
         tally.answered() == 0 && tally.failures.keys().all(closed),
         "{tally:?}"
     );
-    let holder = scene
+    let holder = cluster
         .lab
         .nodes()
         .iter()
-        .find(|node| scene.arp_monitor.holder().as_deref() == Some(node.name()));
+        .find(|node| cluster.arp_monitor.holder().as_deref() == Some(node.name()));
     let holder = holder.ok_or("no node holds the VIP")?;
     assert!(
         sum(
@@ -235,10 +219,10 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
         log.matches("no backend").count() < 50,
         "a flood of clients is no flood of lines"
     );
-    for node in scene.lab.nodes() {
+    for node in cluster.lab.nodes() {
         assert_eq!(node.get("/livez")?, "ok\n");
     }
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -246,12 +230,12 @@ fn without_any_backend_a_client_is_accepted_and_closed(sandbox: Sandbox) -> Outc
 fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
     sandbox: Sandbox,
 ) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let nodes = scene.lab.nodes();
+    let cluster = cluster::start(sandbox)?;
+    let nodes = cluster.lab.nodes();
     let transitions = || {
         nodes
             .iter()
-            .map(scene::transitions)
+            .map(cluster::transitions)
             .sum::<Result<f64, chinthe_lab::LabError>>()
     };
     let all_are = |health: &str| {
@@ -260,48 +244,40 @@ fn the_vip_stays_where_it_is_when_all_nodes_lose_the_backends_again_and_again(
             .flat_map(|node| ["web1", "web2"].map(|web| (node.name(), web)));
         pairs
             .into_iter()
-            .all(|(node, web)| is(&scene, node, web, health))
+            .all(|(node, web)| is(&cluster, node, web, health))
     };
-    scene
-        .lab
-        .wait_for("the backends to be up", WAIT_TIMEOUT, || all_are("up"))?;
+    cluster.wait_for("the backends to be up", || all_are("up"))?;
     let before = transitions()?;
     for (refuse, until_down) in [(true, false), (true, false), (true, true), (false, true)] {
         let began = Instant::now();
         for web in ["web1", "web2"] {
             if refuse {
-                scene.lab.web(web)?.stop()?;
+                cluster.lab.web(web)?.stop()?;
             } else {
-                scene.lab.machine(web)?.unplug()?;
+                cluster.lab.machine(web)?.unplug()?;
             }
         }
-        scene.lab.wait_for("clients to fail", WAIT_TIMEOUT, || {
-            scene.client.tally(began).failed() > 20
+        cluster.wait_for("clients to fail", || {
+            cluster.client.tally(began).failed() > 20
         })?;
         if until_down {
-            scene
-                .lab
-                .wait_for("the backends to be down", WAIT_TIMEOUT, || all_are("down"))?;
+            cluster.wait_for("the backends to be down", || all_are("down"))?;
         }
         for web in ["web1", "web2"] {
             if refuse {
-                scene.lab.web(web)?.start()?;
+                cluster.lab.web(web)?.start()?;
             } else {
-                scene.lab.machine(web)?.plug()?;
+                cluster.lab.machine(web)?.plug()?;
             }
         }
         let back = Instant::now();
-        scene
-            .lab
-            .wait_for("the client to be served", WAIT_TIMEOUT, || {
-                scene.client.answered_since(back)
-            })?;
-        scene
-            .lab
-            .wait_for("the backends to be up", WAIT_TIMEOUT, || all_are("up"))?;
+        cluster.wait_for("the client to be served", || {
+            cluster.client.answered_since(back)
+        })?;
+        cluster.wait_for("the backends to be up", || all_are("up"))?;
         assert!((transitions()? - before).abs() < 0.5, "the VIP has moved");
     }
-    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
+    assert_eq!(cluster.arp_monitor.holder().as_deref(), Some("ha1"));
     Ok(())
 }
 
@@ -324,7 +300,7 @@ fn patient(
 fn client_of_the_vip(lab: &Lab, interval: Duration) -> Result<Client, LabError> {
     let ha1 = lab.node("ha1")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
-        scene::holder(ha1).as_deref() == Some("ha1")
+        cluster::holder(ha1).as_deref() == Some("ha1")
     })?;
     patient(lab, TARGET, interval)
 }
@@ -352,7 +328,7 @@ fn clients_wait_for_the_first_health_checks_after_a_start_a_reload_and_maintenan
     let config = DEFAULT_CONFIG
         .with("service.0.check.type", "exec")
         .with_options("service.0.check", "command = ['sleep', '0.3']");
-    let builder = scene::with_file(sandbox, config.clone()).nodes(1);
+    let builder = cluster::with_file(sandbox, config.clone()).nodes(1);
     let lab = builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let address = ha1.machine().address();
@@ -402,7 +378,7 @@ fn clients_wait_while_the_only_backend_restarts(sandbox: Sandbox) -> Outcome {
     let (one, _) = DEFAULT_CONFIG
         .split_once("\n[[service.backend]]\nname = \"web2\"")
         .ok_or("no web2")?;
-    let lab = scene::with_file(sandbox, one).nodes(1).start()?;
+    let lab = cluster::with_file(sandbox, one).nodes(1).start()?;
     let mut client = client_of_the_vip(&lab, PACE)?;
     lab.wait_for("the client to be served", WAIT_TIMEOUT, || {
         client.first_answer().is_some()
@@ -455,7 +431,7 @@ fn fail_each(
 ) -> Result<Vec<Outage>, Box<dyn Error>> {
     let third = "\n[[service.backend]]\nname = \"web3\"\naddress = \"192.168.56.13:80\"\n";
     let config = format!("{DEFAULT_CONFIG}{third}");
-    let lab = scene::with_file(sandbox, config)
+    let lab = cluster::with_file(sandbox, config)
         .nodes(1)
         .backends(3)
         .start()?;

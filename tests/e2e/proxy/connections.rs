@@ -16,9 +16,9 @@ use std::time::Duration;
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 use socket2::SockRef;
 
+use crate::support::cluster::{self, CHINTHE, WAIT_TIMEOUT};
 use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
-use crate::support::scene::{self, CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::run;
 
 pub(super) const TESTS: &[Test] = &[
@@ -96,7 +96,7 @@ fn a_client_that_disappears_is_found_without_a_timeout(sandbox: Sandbox) -> Outc
                   [[service]]\nname = \"web\"\nlisten = [\"0.0.0.0:8001\"]\nkeepalive = \"1s\"\n\
                   timeout = { client = \"never\", server = \"never\" }\ncheck = { type = \"none\" }\n\
                   [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:8001\"\n";
-    let lab = scene::with_file(sandbox, config).backends(1);
+    let lab = cluster::with_file(sandbox, config).backends(1);
     let lab = lab.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     let client = lab.machine("client")?;

@@ -8,10 +8,10 @@ use std::{env, fs, thread};
 
 use chinthe_lab::{Lab, Sandbox};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, backend, holder};
 use crate::support::harness::{Outcome, Test, endurance, is_installed, test_fn};
 use crate::support::problems::await_none;
 use crate::support::reload::tell;
-use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, backend, holder};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -124,7 +124,7 @@ fn the_proxy_loses_queries_only_until_a_dead_backend_is_noticed(sandbox: Sandbox
         "{cluster}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
          backend = [{{ name = 'web1', address = '192.168.56.11:53' }}, {{ name = 'web2', address = '192.168.56.12:53' }}]"
     );
-    let lab = scene::with_file(sandbox, config)
+    let lab = cluster::with_file(sandbox, config)
         .without_daemons()
         .start()?;
     let ha1 = lab.node("ha1")?;

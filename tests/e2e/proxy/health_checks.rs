@@ -8,10 +8,10 @@ use std::process::Command;
 
 use chinthe_lab::{Lab, Sandbox};
 
+use crate::support::cluster::{self, WAIT_TIMEOUT, holder, sum};
 use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, WAIT_TIMEOUT, holder, sum};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] = &[
@@ -71,7 +71,7 @@ fn start(sandbox: Sandbox, cases: &[Case]) -> Result<Lab, Box<dyn std::error::Er
              [[service.backend]]\nname = \"b\"\naddress = \"192.168.56.11:{port}\"\n"
         )?;
     }
-    let lab = scene::with_file(sandbox, text).nodes(1).backends(1);
+    let lab = cluster::with_file(sandbox, text).nodes(1).backends(1);
     Ok(lab.start()?)
 }
 
@@ -648,7 +648,7 @@ backend = [{ name = "local", address = "127.0.0.1:8008" }]
 "#;
 
 fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox) -> Outcome {
-    let lab = scene::with_file(sandbox, ON_ONE_NODE).start()?;
+    let lab = cluster::with_file(sandbox, ON_ONE_NODE).start()?;
     let problems = |name: &str| -> Vec<String> {
         let status = lab
             .node(name)

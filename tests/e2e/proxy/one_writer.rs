@@ -8,12 +8,12 @@ use std::{fs, thread};
 
 use chinthe_lab::{Lab, Machine, Sandbox, TARGET};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, holder, sum};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, backend, holder, sum};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_former_holder_keeps_no_session_at_the_backup_while_the_new_one_uses_the_primary)
@@ -39,7 +39,7 @@ fn create(sandbox: Sandbox, rise: u32) -> Result<Lab, Box<dyn Error>> {
          {{ name = 'web2', address = '192.168.56.12:{PORT}', backup = true }}]\n",
         INTERVAL.as_millis()
     );
-    let lab = scene::with_file(sandbox, config)
+    let lab = cluster::with_file(sandbox, config)
         .without_daemons()
         .start()?;
     serve(lab.machine("web2")?)?;

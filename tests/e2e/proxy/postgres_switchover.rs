@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use chinthe_lab::{ConfigSource, Lab, Machine, Sandbox};
 
+use crate::support::cluster::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::echo::listen_on;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, WAIT_TIMEOUT};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] =

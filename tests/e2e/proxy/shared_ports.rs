@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use chinthe_lab::{Lab, Node, Sandbox, TARGET_IPV6};
 
+use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip};
 use crate::support::echo::{ask, serve_number, serve_udp};
 use crate::support::edit::Edit;
 use crate::support::firewall::save_rules;
@@ -14,7 +15,6 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::change;
 use crate::support::reload::tell;
-use crate::support::scene::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip};
 
 pub(super) const TESTS: &[Test] =
     &[
@@ -96,11 +96,11 @@ fn the_vip_balances_to_backends_that_have_its_port_at_all_addresses_of_the_nodes
              backend = [{{ name = 'a', address = '192.168.56.21:{PORT}' }}, {{ name = 'b', address = '192.168.56.22:{PORT}' }}]\n"
         )
     };
-    let lab = scene::with_file(sandbox, cluster.clone() + &service("tcp")).start()?;
+    let lab = cluster::with_file(sandbox, cluster.clone() + &service("tcp")).start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
-        scene::holder(ha2).as_deref() == Some("ha1")
+        cluster::holder(ha2).as_deref() == Some("ha1")
     })?;
     // Each backend starts after the TCP service, and before the UDP service.
     for node in [ha1, ha2] {

@@ -12,15 +12,15 @@ use std::{fs, thread};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox};
 use socket2::{Domain, Socket, Type};
 
+use crate::support::cluster::{
+    self, CHINTHE, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, is_ready, sum,
+};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 use crate::support::reload::file;
 use crate::support::reload::tell;
-use crate::support::scene::{
-    self, CHINTHE, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, is_ready, sum,
-};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions),
@@ -319,7 +319,7 @@ fn a_datagram_waits_for_the_first_check_of_its_backend(sandbox: Sandbox) -> Outc
     serve(node, 2)?;
     node.start()?;
     let (_, checker) = first.recv_from(&mut [0; 9])?;
-    let is_up = || scene::backend(node, "two").is_ok_and(|backend| backend["health"] == "up");
+    let is_up = || cluster::backend(node, "two").is_ok_and(|backend| backend["health"] == "up");
     lab.wait_for("the second backend to be up", WAIT_TIMEOUT, is_up)?;
     client(node, ([127, 0, 0, 1], 53))?.send(b"early")?;
     first.send_to(b"up", checker)?;
@@ -333,11 +333,11 @@ fn an_upgrade_and_a_planned_move_lose_no_answer(sandbox: Sandbox) -> Outcome {
     let (cluster, _) = DEFAULT_CONFIG.split_once("track =").ok_or("no track")?;
     let service = "[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\ncheck = { type = 'none' }\n\
                    backend = [{ name = 'one', address = '192.168.56.11:53' }]";
-    let lab = scene::with_file(sandbox, [cluster, service].concat()).start()?;
+    let lab = cluster::with_file(sandbox, [cluster, service].concat()).start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
-        scene::holder(ha2).as_deref() == Some("ha1")
+        cluster::holder(ha2).as_deref() == Some("ha1")
     })?;
     let bind = |machine| {
         Ok::<_, Box<dyn Error>>(
@@ -434,12 +434,12 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
     let service = "[[service]]\nname = 'game'\nlisten = ['0.0.0.0:5300']\nprotocol = 'udp'\nbalance = 'source'\n\
                    check = { type = 'none' }\nbackend = [{ name = 'web1', address = '192.168.56.11:5300' }, \
                    { name = 'web2', address = '192.168.56.12:5300' }]\n";
-    let scene = Cluster::of(scene::with_file(
+    let cluster = Cluster::of(cluster::with_file(
         sandbox,
         format!("{DEFAULT_CONFIG}{service}"),
     ))?;
     for number in [1, 2] {
-        let backend = scene.lab.machine(&format!("web{number}"))?.namespace();
+        let backend = cluster.lab.machine(&format!("web{number}"))?.namespace();
         let socket = backend.within(|| UdpSocket::bind("0.0.0.0:5300"))?;
         thread::spawn(move || {
             while let Ok((_, from)) = socket.recv_from(&mut [0]) {
@@ -447,7 +447,7 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
             }
         });
     }
-    let machine = scene.lab.machine("client")?;
+    let machine = cluster.lab.machine("client")?;
     let mut clients = Vec::new();
     for host in 151..171 {
         let address = IpAddr::from([192, 168, 56, host]);
@@ -469,7 +469,7 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
         .map(backend_of)
         .collect::<io::Result<Vec<u8>>>()?;
     assert!(before.contains(&1) && before.contains(&2), "{before:?}");
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let mut after = clients
         .iter()
         .rev()

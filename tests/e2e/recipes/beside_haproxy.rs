@@ -11,11 +11,11 @@ use chinthe_lab::{Lab, Node};
 
 use super::client::{Client, work_through};
 use super::{move_vip, serve, wait_for};
+use crate::support::cluster::{CHINTHE, VIP};
 use crate::support::firewall::accept_packets;
 use crate::support::harness::Outcome;
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, VIP};
 
 /// The answer of a check may take much longer than its connect, as in many public files.
 const DEFAULTS: &str = "defaults

@@ -15,6 +15,7 @@ use socket2::{Domain, Socket, Type};
 
 use super::client::{Client, work_through};
 use super::{await_well, machines, read, serve, start_keepalived, stop_keepalived, wait_for};
+use crate::support::cluster::{self, VIP};
 use crate::support::edit::Edit;
 use crate::support::firewall::{accept_packets, nft};
 use crate::support::harness::{Outcome, is_installed};
@@ -22,7 +23,6 @@ use crate::support::host;
 use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::reload::tell;
-use crate::support::scene::{self, VIP};
 use crate::support::servers::run;
 use crate::support::tls::{Connector, Stream};
 
@@ -372,7 +372,7 @@ fn test(sandbox: Sandbox, program: &str, options: &str) -> Outcome {
     work_through(&[&client], "the holder is drained", || {
         Ok(tell(&lab, &["drain", "--node", drained.name()])?)
     })?;
-    assert_ne!(scene::holder(drained).as_deref(), Some(drained.name()));
+    assert_ne!(cluster::holder(drained).as_deref(), Some(drained.name()));
     assert!(finish_request(open)?.ends_with(b" 200"));
     tell(&lab, &["ready", "--node", drained.name()])?;
 

@@ -13,11 +13,11 @@ use serde_json::Value;
 
 use super::client::{Client, work_through};
 use super::{is_root, machines, move_vip, serve, shipped, start_etcd, wait_for};
+use crate::support::cluster::{CHINTHE, WAIT_TIMEOUT, holder};
 use crate::support::harness::{Outcome, is_installed, peers_are_required};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::reload::{shows, tell};
-use crate::support::scene::{CHINTHE, WAIT_TIMEOUT, holder};
 
 const CONFIG_MAPS: &str = "https://192.168.56.69:6443/api/v1/namespaces/default/configmaps";
 

@@ -13,10 +13,10 @@ use chinthe_lab::{Lab, Machine, Sandbox};
 use super::{
     POLL_INTERVAL, await_well, machines, read, start_keepalived, stop_keepalived, wait_for,
 };
+use crate::support::cluster::{VIP, has_address};
 use crate::support::echo::{ask_within, listen_on, serve_number};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::{VIP, has_address};
 
 /// A client repeats its SYN for this long.
 const TIMEOUT: Duration = Duration::from_secs(40);

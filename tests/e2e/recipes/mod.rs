@@ -22,9 +22,9 @@ use std::{env, fs, thread};
 use chinthe_lab::{ConfigSource, Lab, Machine, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::support::cluster::{CHINTHE, holder};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, holder};
 use crate::support::servers::run;
 
 pub(crate) const TESTS: &[Test] = &[

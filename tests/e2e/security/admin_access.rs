@@ -8,13 +8,13 @@ use std::process::Command;
 
 use chinthe_lab::{Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG};
 use crate::support::echo::listen_on;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
 use crate::support::prometheus::{Prometheus, QUICK};
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_node_port_allows_only_its_level_and_is_closed_on_the_vip),
@@ -65,8 +65,8 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
             token.display()
         )
     };
-    let scene = Cluster::of(scene::with_file(sandbox, file("")))?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, file("")))?;
+    let ha1 = cluster.node("ha1")?;
 
     let other_program = listen_on(ha1.machine(), HA1)?;
     for (options, reason) in [
@@ -109,7 +109,7 @@ fn the_node_port_allows_only_its_level_and_is_closed_on_the_vip(sandbox: Sandbox
             expected,
             "{options}"
         );
-        assert!(TcpStream::connect((scene::VIP, 7781)).is_err());
+        assert!(TcpStream::connect((cluster::VIP, 7781)).is_err());
         ha1.command()
             .args(["events", "--admin", "127.0.0.1"])
             .succeed()?;
@@ -153,9 +153,9 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         "{DEFAULT_CONFIG}\n[admin]\nnode_port = 7781\nnode_access = 'read'\ncertificate_file = '{0}/node.pem'\nkey_file = '{0}/node.key'\n",
         directory.display()
     );
-    let scene = Cluster::of(scene::with_file(sandbox, config))?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, config))?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
     let is_signed_by = |ca: &str| {
         let mut events = ha2.command();
         events
@@ -170,12 +170,10 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
     assert!(is_signed_by("first"));
     assert_eq!(status_of("GET", &format!("http://{HA1}/metrics")), 0);
 
-    scene
-        .lab
-        .wait_for("both scrape targets", WAIT_TIMEOUT, || {
-            ha1.get("/api/v1/prometheus/targets")
-                .is_ok_and(|targets| targets.contains("ha2"))
-        })?;
+    cluster.wait_for("both scrape targets", || {
+        ha1.get("/api/v1/prometheus/targets")
+            .is_ok_and(|targets| targets.contains("ha2"))
+    })?;
     let job = ha1
         .command()
         .args(["prometheus-config", "--config"])
@@ -185,11 +183,9 @@ fn prometheus_scrapes_with_tls_and_a_reload_renews_the_certificate(sandbox: Sand
         &directory.join("prometheus"),
         &format!("{QUICK}{}", job.with_text("chinthe-ca.pem", "../first")),
     )?;
-    scene
-        .lab
-        .wait_for("both nodes to be scraped", WAIT_TIMEOUT, || {
-            Prometheus::number("sum(up)") == Some(2.0)
-        })?;
+    cluster.wait_for("both nodes to be scraped", || {
+        Prometheus::number("sum(up)") == Some(2.0)
+    })?;
 
     fs::copy(directory.join("ca.key"), directory.join("node.key"))?;
     assert!(refusal(ha1)?.contains("the key belongs to another certificate"));

@@ -13,10 +13,10 @@ use rustix::process::{Signal, kill_process};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::support::active_cluster::BehindRouter;
+use crate::support::cluster::{self, Cluster};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks::{Speaker, on_hub};
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(nothing_passes_the_firewall_or_multiplies_at_rest).heavy(),
@@ -298,7 +298,7 @@ fn nothing_passes_the_firewall_or_multiplies_while_a_node_drains(sandbox: Sandbo
     cluster.await_holder(2)?;
     attack(&cluster, 2)?;
     assert!(
-        scene::has_address(cluster.ha(1).machine(), cluster.vip[0]),
+        cluster::has_address(cluster.ha(1).machine(), cluster.vip[0]),
         "the draining has ended too early"
     );
     Ok(())
@@ -368,11 +368,7 @@ fn attack(cluster: &Cluster<BehindRouter>, ring: usize) -> Outcome {
             kind: Kind::EchoRequest,
         };
         stranger.send(&ping.encode(0), node)?;
-        cluster
-            .lab
-            .wait_for("an echo request to arrive", WAIT_TIMEOUT, || {
-                admitted.read() == [0]
-            })?;
+        cluster.wait_for("an echo request to arrive", || admitted.read() == [0])?;
     }
     seen.read();
     let rule = format!(
@@ -512,16 +508,14 @@ fn attack_from_blocked_network(sandbox: Sandbox, speaker: Option<Speaker>) -> Ou
         let node = node.parse()?;
         // A real client of that network keeps its connections.
         let mut seen = BTreeSet::new();
-        cluster
-            .lab
-            .wait_for("the packet with the real source", WAIT_TIMEOUT, || {
-                packets
-                    .iter()
-                    .try_for_each(|packet| stranger.send(packet, node))
-                    .expect("the link is up");
-                seen.extend(on_other_nodes.read());
-                seen.contains(&1)
-            })?;
+        cluster.wait_for("the packet with the real source", || {
+            packets
+                .iter()
+                .try_for_each(|packet| stranger.send(packet, node))
+                .expect("the link is up");
+            seen.extend(on_other_nodes.read());
+            seen.contains(&1)
+        })?;
         assert_eq!(seen, [1].into(), "{destination}");
     }
     Ok(())
@@ -604,7 +598,7 @@ fn the_tunnel_takes_only_packets_to_the_own_address_with_a_vip_inside(sandbox: S
         )?;
     }
     let mut arrived = BTreeSet::new();
-    cluster.lab.wait_for("the last packet", WAIT_TIMEOUT, || {
+    cluster.wait_for("the last packet", || {
         arrived.extend(admitted.read());
         arrived.contains(&6)
     })?;

@@ -28,9 +28,9 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::security::forged_packets::{ACK, SYN};
 use crate::security::privileges::fields;
+use crate::support::cluster::{self, VIP, WAIT_TIMEOUT, has_address, is_ready};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT, has_address, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_launcher_refuses_roles_ports_and_sockets_that_the_file_lacks).long(),
@@ -72,7 +72,7 @@ struct Attacker {
 
 impl Attacker {
     fn take_over(sandbox: Sandbox) -> Fallible<Self> {
-        let lab = scene::with_file(sandbox, CONFIG).nodes(1).start()?;
+        let lab = cluster::with_file(sandbox, CONFIG).nodes(1).start()?;
         let node = lab.node("ha1")?;
         lab.wait_for("the VIP", WAIT_TIMEOUT, || {
             is_ready(node) && has_address(node.machine(), VIP.into())

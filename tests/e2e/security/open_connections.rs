@@ -16,11 +16,11 @@ use chinthe_lab::{Lab, Sandbox, TARGET_IPV6};
 use socket2::{Domain, Socket, Type};
 
 use super::forged_packets::{ACK, SYN, Stranger, checksum, ip_packet, octets};
+use crate::support::cluster::{self, VIP, WAIT_TIMEOUT};
 use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::racks;
-use crate::support::scene::{self, VIP, WAIT_TIMEOUT};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(at_rest_forged_packets_end_no_connection_that_plain_dnat_keeps)
@@ -153,7 +153,7 @@ impl Target {
                  {{ name = 'ipv6', address = '[fd56::11]:{BACKEND_PORT}' }}]"
             )?;
         }
-        let lab = scene::with_file(sandbox, config)
+        let lab = cluster::with_file(sandbox, config)
             .without_daemons()
             .start()?;
         racks::connect_client(&lab, 1500)?;
@@ -180,7 +180,7 @@ impl Target {
             node.start()?;
             target
                 .lab
-                .wait_for("the node", WAIT_TIMEOUT, || scene::is_ready(node))?;
+                .wait_for("the node", WAIT_TIMEOUT, || cluster::is_ready(node))?;
             target.await_holder("ha1")?;
         }
         Ok(target)
@@ -189,7 +189,7 @@ impl Target {
     fn await_holder(&self, name: &str) -> Outcome {
         let node = self.lab.node(name)?;
         let holds =
-            || scene::holder(node).as_deref() == Some(name) && scene::has_vip(node.machine());
+            || cluster::holder(node).as_deref() == Some(name) && cluster::has_vip(node.machine());
         Ok(self.lab.wait_for("the holder", WAIT_TIMEOUT, holds)?)
     }
 

@@ -10,12 +10,12 @@ use chinthe_lab::{ConfigSource, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
+use crate::support::cluster::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::problems::await_listed;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_launcher_and_guard_have_some_after_the_start),
@@ -62,8 +62,8 @@ fn capabilities(process: Pid, sets: &[&str]) -> Result<Vec<u64>, Box<dyn std::er
 }
 
 fn only_launcher_and_guard_have_some_after_the_start(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let daemon = ha1.daemon()?;
     let guard = ha1.guard()?;
     assert!(
@@ -113,7 +113,7 @@ fn the_status_names_each_process_that_could_not_be_confined(sandbox: Sandbox) ->
         println!("skipped: in a user namespace no process changes its user");
         return Ok(());
     }
-    let builder = scene::default_cluster(sandbox).config(ConfigSource::Kernel);
+    let builder = cluster::default_cluster(sandbox).config(ConfigSource::Kernel);
     let lab = builder.without_daemons().start()?;
     let ha1 = lab.node("ha1")?;
     fs::write(
@@ -137,8 +137,8 @@ fn the_status_names_each_process_that_could_not_be_confined(sandbox: Sandbox) ->
 }
 
 fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
-    let scene = Cluster::of(scene::default_cluster(sandbox).config(ConfigSource::Kernel))?;
-    let forwarder = scene.node("ha1")?.forwarder()?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).config(ConfigSource::Kernel))?;
+    let forwarder = cluster.node("ha1")?.forwarder()?;
     assert!(
         capabilities(forwarder, ALL_SETS)?
             .iter()
@@ -146,7 +146,7 @@ fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
         "it has too many"
     );
     assert_confined(forwarder)?;
-    let raw_sockets = scene
+    let raw_sockets = cluster
         .node("ha1")?
         .machine()
         .command("ss")
@@ -160,22 +160,18 @@ fn the_forwarder_can_only_administer_the_network(sandbox: Sandbox) -> Outcome {
     let began = Instant::now();
     kill_process(forwarder, Signal::KILL)?;
     let is_new = || {
-        scene
+        cluster
             .node("ha1")
             .and_then(Node::forwarder)
             .is_ok_and(|other| other != forwarder)
     };
-    scene
-        .lab
-        .wait_for("another forwarder", WAIT_TIMEOUT, is_new)?;
+    cluster.wait_for("another forwarder", is_new)?;
     let since = Instant::now();
-    scene
-        .lab
-        .wait_for("the client to be served", WAIT_TIMEOUT, || {
-            scene.client.answered_since(since)
-        })?;
-    assert_eq!(scene.client.tally(began).failed(), 0);
-    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
+    cluster.wait_for("the client to be served", || {
+        cluster.client.answered_since(since)
+    })?;
+    assert_eq!(cluster.client.tally(began).failed(), 0);
+    assert_eq!(cluster.arp_monitor.holder().as_deref(), Some("ha1"));
     Ok(())
 }
 
@@ -188,8 +184,8 @@ fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Out
         "user = 'root'"
     };
     let config = ConfigSource::Text(format!("{user}\n{DEFAULT_CONFIG}"));
-    let scene = Cluster::of(scene::default_cluster(sandbox).nodes(1).config(config))?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::of(cluster::default_cluster(sandbox).nodes(1).config(config))?;
+    let ha1 = cluster.node("ha1")?;
     let mut reader = ha1.machine().command("setpriv");
     reader.args([
         "--bounding-set=-all",
@@ -206,8 +202,8 @@ fn no_process_of_the_same_user_opens_the_daemons_memory(sandbox: Sandbox) -> Out
 }
 
 fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     fs::write(
         ha1.config(),
         DEFAULT_CONFIG.with_item("service.0.listen.1", "0.0.0.0:81"),
@@ -222,15 +218,13 @@ fn a_reload_reads_files_and_opens_ports_that_only_root_may(sandbox: Sandbox) -> 
         .arg(ha1.config())
         .succeed()?;
     let address = (ha1.machine().address(), 81);
-    let client = scene.lab.machine("client")?.namespace();
+    let client = cluster.lab.machine("client")?.namespace();
     let connect = || {
         client
             .within(|| std::net::TcpStream::connect(address))
             .is_ok()
     };
-    Ok(scene
-        .lab
-        .wait_for("port 81 to be open", WAIT_TIMEOUT, connect)?)
+    Ok(cluster.wait_for("port 81 to be open", connect)?)
 }
 
 fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
@@ -243,7 +237,7 @@ fn root_follows_no_link_of_the_daemons_user(sandbox: Sandbox) -> Outcome {
         println!("skipped: only root can give a directory to another user");
         return Ok(());
     }
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(1)
         .without_daemons()
         .start()?;
@@ -302,8 +296,8 @@ fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
     let file = |access: &str| {
         format!("{DEFAULT_CONFIG}\n[admin]\nnode_port = 7782\nnode_access = '{access}'\n")
     };
-    let scene = Cluster::of(scene::with_file(sandbox, file("read")).nodes(1))?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = Cluster::of(cluster::with_file(sandbox, file("read")).nodes(1))?;
+    let ha1 = cluster.node("ha1")?;
     // A socket that keeps its inode was never closed. The beacons' port is open to all users
     // anyway.
     let sockets = || -> Result<BTreeSet<String>, Box<dyn std::error::Error>> {
@@ -337,28 +331,26 @@ fn no_port_is_free_during_an_upgrade_or_a_reload(sandbox: Sandbox) -> Outcome {
 }
 
 fn a_node_stops_and_continues_with_its_launcher(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let launcher = scene.node("ha1")?.launcher()?;
-    scene.moves_within(scene::HANG, "ha2", |_| {
+    let cluster = cluster::start(sandbox)?;
+    let launcher = cluster.node("ha1")?.launcher()?;
+    cluster.moves_within(cluster::HANG, "ha2", |_| {
         kill_process(launcher, Signal::STOP).expect("it runs");
         Ok(())
     })?;
     kill_process(launcher, Signal::CONT)?;
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }
 
 fn a_killed_daemon_is_replaced(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
     let launcher = ha1.launcher()?;
     let daemon = ha1.daemon()?;
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
-    scene.lab.wait_for("another daemon", WAIT_TIMEOUT, || {
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.crash())?;
+    cluster.wait_for("another daemon", || {
         ha1.daemon().is_ok_and(|other| other != daemon)
     })?;
-    scene
-        .lab
-        .wait_for("it to be ready", WAIT_TIMEOUT, || is_ready(ha1))?;
+    cluster.wait_for("it to be ready", || is_ready(ha1))?;
     assert_eq!(ha1.launcher()?, launcher);
-    Ok(scene.await_home()?)
+    Ok(cluster.await_home()?)
 }

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use chinthe_config::next_secret_path;
 use chinthe_lab::{Node, Sandbox};
 
+use crate::support::cluster::{self, Cluster, transitions};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::problems;
 use crate::support::program::Program;
 use crate::support::reload::answers;
-use crate::support::scene::{self, Cluster, WAIT_TIMEOUT, transitions};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(
     a_rotation_waits_for_all_nodes_and_causes_no_transition
@@ -45,11 +45,10 @@ fn interrupt(mut rotation: Child, late: &str) -> Outcome {
 }
 
 /// Waits until this many nodes report that they accept two secrets, and both are alive.
-fn await_change(scene: &Cluster, expected: usize) -> Outcome {
-    for node in scene.lab.nodes() {
-        scene.lab.wait_for(
+fn await_change(cluster: &Cluster, expected: usize) -> Outcome {
+    for node in cluster.lab.nodes() {
+        cluster.wait_for(
             &format!("{} to know of {expected} changes", node.name()),
-            WAIT_TIMEOUT,
             || {
                 let changes = problems(node).unwrap_or_default();
                 let is_alive = |member: &serde_json::Value| member["state"] == "alive";
@@ -71,10 +70,10 @@ fn await_change(scene: &Cluster, expected: usize) -> Outcome {
 }
 
 fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let ha2 = scene.node("ha2")?;
-    await_change(&scene, 0)?;
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    await_change(&cluster, 0)?;
     let before = transitions(ha1)? + transitions(ha2)?;
     let began = Instant::now();
     let old = fs::read(ha1.secret())?;
@@ -84,17 +83,17 @@ fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> 
 
     // By mistake the nodes get different secrets.
     interrupt(rotate(ha1, &new)?, "ha2")?;
-    await_change(&scene, 1)?;
+    await_change(&cluster, 1)?;
     interrupt(
         rotate(ha2, ha2.command().arg("secret").succeed()?.as_bytes())?,
         "ha1",
     )?;
-    await_change(&scene, 2)?;
+    await_change(&cluster, 2)?;
     assert!(fs::read(ha1.secret())? == old && fs::read(ha2.secret())? == old);
 
     // ha2 uses the new secret first. After further reloads it still accepts the old one.
     let mut first = rotate(ha2, &new)?;
-    scene.lab.wait_for("ha2 to use it", WAIT_TIMEOUT, || {
+    cluster.wait_for("ha2 to use it", || {
         fs::read(ha2.secret()).is_ok_and(|used| used == new)
     })?;
     first.kill()?;
@@ -102,17 +101,17 @@ fn a_rotation_waits_for_all_nodes_and_causes_no_transition(sandbox: Sandbox) -> 
     for _ in 0..2 {
         ha2.command().arg("reload").succeed()?;
     }
-    answers(&scene, Instant::now() + Duration::from_secs(1), 1)?;
-    await_change(&scene, 2)?;
+    answers(&cluster, Instant::now() + Duration::from_secs(1), 1)?;
+    await_change(&cluster, 2)?;
 
     for mut rotation in [rotate(ha1, &new)?, rotate(ha2, &new)?] {
         assert!(rotation.wait()?.success());
     }
     assert_eq!(fs::read(ha1.secret())?, new);
-    await_change(&scene, 0)?;
+    await_change(&cluster, 0)?;
     assert!((transitions(ha1)? + transitions(ha2)? - before).abs() < f64::EPSILON);
-    assert_eq!(scene.client.tally(began).failed(), 0);
+    assert_eq!(cluster.client.tally(began).failed(), 0);
     // The guard's resignation is sealed with the new secret, too.
-    scene.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
+    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
     Ok(())
 }

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use chinthe_lab::{LabError, Node, Sandbox, holds_within};
 use chinthe_wire::secret_id;
 
-use crate::support::edit::Edit;
-use crate::support::harness::{Outcome, Test, test_fn};
-use crate::support::scene::{
+use crate::support::cluster::{
     self, Cluster, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, has_vip, is_ready, sum,
 };
+use crate::support::edit::Edit;
+use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -55,7 +55,7 @@ const MANY: u64 = 200;
 
 /// The default cluster with a third machine whose daemon isn't started.
 fn start_with_a_third(sandbox: Sandbox) -> Result<Cluster, LabError> {
-    let lab = scene::default_cluster(sandbox)
+    let lab = cluster::default_cluster(sandbox)
         .nodes(3)
         .without_daemons()
         .start()?;
@@ -66,9 +66,9 @@ fn start_with_a_third(sandbox: Sandbox) -> Result<Cluster, LabError> {
 }
 
 /// Values that must not change: each node's transitions and members.
-fn account(scene: &Cluster) -> Result<Vec<(f64, f64, String)>, LabError> {
+fn account(cluster: &Cluster) -> Result<Vec<(f64, f64, String)>, LabError> {
     let account = |name: &str| {
-        let node = scene.node(name)?;
+        let node = cluster.node(name)?;
         let transitions = sum(node, "chinthe_vip_transitions_total", &[])?;
         let alive = sum(node, "chinthe_cluster_members", &["state=\"alive\""])?;
         let status = node.status()?;
@@ -95,26 +95,24 @@ fn rejected(node: &Node, reason: &str) -> f64 {
 /// Waits until ha1 and ha2 have each rejected at least `some` datagrams, and checks that nothing
 /// else has changed.
 fn assert_refused(
-    scene: &Cluster,
+    cluster: &Cluster,
     reason: &str,
     some: f64,
     deed: impl FnOnce() -> Outcome,
 ) -> Outcome {
-    let before = account(scene)?;
-    let nodes = [scene.node("ha1")?, scene.node("ha2")?];
+    let before = account(cluster)?;
+    let nodes = [cluster.node("ha1")?, cluster.node("ha2")?];
     let counted = nodes.map(|node| rejected(node, reason));
     let began = Instant::now();
     deed()?;
     for (node, before) in nodes.into_iter().zip(counted) {
         let what = format!("{} to refuse it: {reason}", node.name());
-        scene.lab.wait_for(&what, WAIT_TIMEOUT, || {
-            rejected(node, reason) >= before + some
-        })?;
+        cluster.wait_for(&what, || rejected(node, reason) >= before + some)?;
     }
-    assert_eq!(account(scene)?, before);
-    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
-    assert_eq!(scene.client.tally(began).failed(), 0);
-    scene.assert_one_answerer();
+    assert_eq!(account(cluster)?, before);
+    assert_eq!(cluster.arp_monitor.holder().as_deref(), Some("ha1"));
+    assert_eq!(cluster.client.tally(began).failed(), 0);
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -154,23 +152,23 @@ fn start_with_secret(node: &Node, secret: &Path) -> Outcome {
 }
 
 fn a_node_with_a_wrong_secret_changes_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = start_with_a_third(sandbox)?;
-    let ha3 = scene.node("ha3")?;
-    assert_refused(&scene, "key", 20.0, || start_with_wrong_secret(ha3))
+    let cluster = start_with_a_third(sandbox)?;
+    let ha3 = cluster.node("ha3")?;
+    assert_refused(&cluster, "key", 20.0, || start_with_wrong_secret(ha3))
 }
 
 fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = start_with_a_third(sandbox)?;
-    let ha3 = scene.node("ha3")?;
+    let cluster = start_with_a_third(sandbox)?;
+    let ha3 = cluster.node("ha3")?;
     fs::write(ha3.config(), DEFAULT_CONFIG.with("cluster.name", "yourweb"))?;
-    assert_refused(&scene, "cluster", 20.0, || Ok(ha3.start()?))
+    assert_refused(&cluster, "cluster", 20.0, || Ok(ha3.start()?))
 }
 
 /// The node doesn't know the others, but the address answers for longer than any lease.
 fn a_node_with_a_wrong_secret_does_not_take_an_address_that_answers(sandbox: Sandbox) -> Outcome {
-    let scene = start_with_a_third(sandbox)?;
-    let ha3 = scene.node("ha3")?;
-    assert_refused(&scene, "key", 80.0, || start_with_wrong_secret(ha3))?;
+    let cluster = start_with_a_third(sandbox)?;
+    let ha3 = cluster.node("ha3")?;
+    assert_refused(&cluster, "key", 80.0, || start_with_wrong_secret(ha3))?;
     assert_ne!(ha3.status()?["vips"][0]["state"], "active");
     assert!(!has_vip(ha3.machine()));
     Ok(())
@@ -191,7 +189,9 @@ fn of_two_nodes_without_communication_one_takes_an_ipv6_vip(sandbox: Sandbox) ->
 /// ARP or ND packets.
 fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
     let text = DEFAULT_CONFIG.with("vip.0.address", vip.to_string());
-    let lab = scene::with_file(sandbox, text).without_daemons().start()?;
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let secret = wrong_secret(ha2)?;
@@ -221,11 +221,11 @@ fn of_two_strangers_one_takes(sandbox: Sandbox, vip: IpAddr) -> Outcome {
 
 /// A third machine with the name of an existing node changes nothing.
 fn impostor(sandbox: Sandbox, name: &str) -> Outcome {
-    let scene = start_with_a_third(sandbox)?;
-    let ha3 = scene.node("ha3")?;
+    let cluster = start_with_a_third(sandbox)?;
+    let ha3 = cluster.node("ha3")?;
     let text = DEFAULT_CONFIG.with(&format!("cluster.nodes.{name}"), "192.168.56.23");
     fs::write(ha3.config(), text)?;
-    let transitions = |name: &str| sum(scene.node(name)?, "chinthe_vip_transitions_total", &[]);
+    let transitions = |name: &str| sum(cluster.node(name)?, "chinthe_vip_transitions_total", &[]);
     let before = (transitions("ha1")?, transitions("ha2")?);
     let began = Instant::now();
     ha3.start_with(|command| {
@@ -233,15 +233,13 @@ fn impostor(sandbox: Sandbox, name: &str) -> Outcome {
             .args(["run", "--node", name, "--config"])
             .arg(ha3.config());
     })?;
-    let real = scene.node(name)?;
+    let real = cluster.node(name)?;
     let what = format!("{name} to refuse its own name");
-    scene
-        .lab
-        .wait_for(&what, WAIT_TIMEOUT, || rejected(real, "own") >= 20.0)?;
+    cluster.wait_for(&what, || rejected(real, "own") >= 20.0)?;
     assert_eq!((transitions("ha1")?, transitions("ha2")?), before);
-    assert_eq!(scene.arp_monitor.holder().as_deref(), Some("ha1"));
-    assert_eq!(scene.client.tally(began).failed(), 0);
-    scene.assert_one_answerer();
+    assert_eq!(cluster.arp_monitor.holder().as_deref(), Some("ha1"));
+    assert_eq!(cluster.client.tally(began).failed(), 0);
+    cluster.assert_one_answerer();
     Ok(())
 }
 
@@ -254,20 +252,20 @@ fn a_second_node_of_the_backups_name_changes_nothing(sandbox: Sandbox) -> Outcom
 }
 
 fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let client = scene.lab.machine("client")?;
+    let cluster = cluster::start(sandbox)?;
+    let client = cluster.lab.machine("client")?;
     let socket = client
         .namespace()
         .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
-    let targets = |scene: &Cluster| -> Result<Vec<SocketAddrV4>, LabError> {
+    let targets = |cluster: &Cluster| -> Result<Vec<SocketAddrV4>, LabError> {
         let mut targets = vec![SocketAddrV4::new(GROUP, BEACONS)];
         for name in ["ha1", "ha2"] {
-            let address = scene.lab.machine(name)?.address();
+            let address = cluster.lab.machine(name)?.address();
             targets.extend([ADVERTISEMENTS, BEACONS].map(|port| SocketAddrV4::new(address, port)));
         }
         Ok(targets)
     };
-    let targets = targets(&scene)?;
+    let targets = targets(&cluster)?;
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
     let mut send = |make: &mut dyn FnMut(&mut Random) -> Vec<u8>| -> Outcome {
         for _ in 0..MANY {
@@ -279,10 +277,10 @@ fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
         }
         Ok(())
     };
-    assert_refused(&scene, "short", 50.0, || {
+    assert_refused(&cluster, "short", 50.0, || {
         send(&mut |random| random.bytes(30))
     })?;
-    assert_refused(&scene, "version", 50.0, || {
+    assert_refused(&cluster, "version", 50.0, || {
         send(&mut |random| {
             let mut bytes = random.bytes(1200);
             bytes.resize(bytes.len().max(100), 0);
@@ -294,34 +292,32 @@ fn random_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
 }
 
 fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
+    let cluster = cluster::start(sandbox)?;
     // Captured on both nodes: advertisements in both directions, and the holder's beacons.
     let mut recorded = Vec::new();
     let mut sniffers = [
-        Sniffer::at(scene.lab.machine("ha1")?)?,
-        Sniffer::at(scene.lab.machine("ha2")?)?,
+        Sniffer::at(cluster.lab.machine("ha1")?)?,
+        Sniffer::at(cluster.lab.machine("ha2")?)?,
     ];
-    scene
-        .lab
-        .wait_for("datagrams on each channel", WAIT_TIMEOUT, || {
-            for sniffer in &mut sniffers {
-                recorded.extend(
-                    sniffer
-                        .heard()
-                        .into_iter()
-                        .filter(|packet| !packet.payload.is_empty()),
-                );
-            }
-            [ADVERTISEMENTS, BEACONS]
-                .iter()
-                .all(|port| recorded.iter().filter(|p| p.port == *port).count() > 20)
-        })?;
-    let client = scene.lab.machine("client")?;
+    cluster.wait_for("datagrams on each channel", || {
+        for sniffer in &mut sniffers {
+            recorded.extend(
+                sniffer
+                    .heard()
+                    .into_iter()
+                    .filter(|packet| !packet.payload.is_empty()),
+            );
+        }
+        [ADVERTISEMENTS, BEACONS]
+            .iter()
+            .all(|port| recorded.iter().filter(|p| p.port == *port).count() > 20)
+    })?;
+    let client = cluster.lab.machine("client")?;
     let socket = client
         .namespace()
         .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     // The client sends them from its own address.
-    assert_refused(&scene, "route", 10.0, || {
+    assert_refused(&cluster, "route", 10.0, || {
         for _ in 0..5 {
             for packet in &recorded {
                 let _ = socket.send_to(&packet.payload, (packet.to, packet.port));
@@ -330,17 +326,17 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
         Ok(())
     })?;
     // The same with a new daemon, which hasn't received any of them before.
-    let ha2 = scene.node("ha2")?;
+    let ha2 = cluster.node("ha2")?;
     ha2.kill9_daemon()?;
     ha2.start()?;
-    scene.await_home()?;
-    assert_refused(&scene, "route", 10.0, || {
+    cluster.await_home()?;
+    assert_refused(&cluster, "route", 10.0, || {
         for packet in &recorded {
             let _ = socket.send_to(&packet.payload, (packet.to, packet.port));
         }
         Ok(())
     })?;
-    scene.await_home()?;
+    cluster.await_home()?;
     Ok(())
 }
 
@@ -350,35 +346,33 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
     let number = |name| env::var(name).ok().and_then(|number| number.parse().ok());
     let rate = number("CHINTHE_FLOOD").unwrap_or(FLOOD);
     let seconds = f64::from(number("CHINTHE_FLOOD_SECONDS").unwrap_or(FLOOD_SECONDS));
-    let scene = start_with_a_third(sandbox)?;
-    scene.await_home()?;
+    let cluster = start_with_a_third(sandbox)?;
+    cluster.await_home()?;
     let mut sniffers = [
-        Sniffer::at(scene.lab.machine("ha1")?)?,
-        Sniffer::at(scene.lab.machine("ha2")?)?,
+        Sniffer::at(cluster.lab.machine("ha1")?)?,
+        Sniffer::at(cluster.lab.machine("ha2")?)?,
     ];
     let mut recorded = Vec::new();
-    scene
-        .lab
-        .wait_for("datagrams on each channel", WAIT_TIMEOUT, || {
-            recorded.extend(
-                sniffers
-                    .iter_mut()
-                    .flat_map(Sniffer::heard)
-                    .filter(|packet| !packet.payload.is_empty()),
-            );
-            [ADVERTISEMENTS, BEACONS]
-                .iter()
-                .all(|port| recorded.iter().filter(|p| p.port == *port).count() > 50)
-        })?;
-    let attacker = scene.lab.machine("ha3")?;
+    cluster.wait_for("datagrams on each channel", || {
+        recorded.extend(
+            sniffers
+                .iter_mut()
+                .flat_map(Sniffer::heard)
+                .filter(|packet| !packet.payload.is_empty()),
+        );
+        [ADVERTISEMENTS, BEACONS]
+            .iter()
+            .all(|port| recorded.iter().filter(|p| p.port == *port).count() > 50)
+    })?;
+    let attacker = cluster.lab.machine("ha3")?;
     let socket = attacker
         .namespace()
         .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     let nodes = [
-        scene.lab.machine("ha1")?.address(),
-        scene.lab.machine("ha2")?.address(),
+        cluster.lab.machine("ha1")?.address(),
+        cluster.lab.machine("ha2")?.address(),
     ];
-    let before = account(&scene)?[1].0;
+    let before = account(&cluster)?[1].0;
     // Made before the flood, so that it is as fast as the network.
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
     let forged: Vec<(Vec<u8>, (Ipv4Addr, u16))> = (0..FORGED)
@@ -427,7 +421,7 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
         }
         let outcome = (|| {
             holds_within(Duration::from_secs_f64(seconds / 2.0), || false);
-            scene.moves_within(scene::FAILOVER, "ha2", |lab| lab.node("ha1")?.power_off())?;
+            cluster.moves_within(cluster::FAILOVER, "ha2", |lab| lab.node("ha1")?.power_off())?;
             holds_within(Duration::from_secs_f64(seconds / 2.0), || false);
             Ok::<_, Box<dyn std::error::Error>>(())
         })();
@@ -436,54 +430,48 @@ fn a_flood_of_false_datagrams_does_not_delay_a_takeover(sandbox: Sandbox) -> Out
     })?;
     let rate = f64::from(sent.into_inner()) / seconds;
     eprintln!("{rate:.0} false datagrams per second");
-    let after = sum(scene.node("ha2")?, "chinthe_vip_transitions_total", &[])?;
+    let after = sum(cluster.node("ha2")?, "chinthe_vip_transitions_total", &[])?;
     assert!(
         (after - before - 1.0).abs() < f64::EPSILON,
         "{} transitions of ha2",
         after - before
     );
-    scene.assert_one_answerer();
+    cluster.assert_one_answerer();
     Ok(())
 }
 
 fn a_forged_claim_is_counted_and_answered(sandbox: Sandbox) -> Outcome {
-    let scene = scene::start(sandbox)?;
-    let ha1 = scene.node("ha1")?;
-    let before = account(&scene)?;
-    let announced = scene.arp_monitor.announcements("ha1");
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let before = account(&cluster)?;
+    let announced = cluster.arp_monitor.announcements("ha1");
     let began = Instant::now();
     let conflicts =
         || sum(ha1, "chinthe_vip_conflicts_total", &["source=\"arp\""]).unwrap_or_default();
     for claim in 1..=3 {
-        scene.lab.claim("web1", VIP)?;
-        scene
-            .lab
-            .wait_for("the claim to be counted", WAIT_TIMEOUT, || {
-                conflicts() >= f64::from(claim)
-            })?;
+        cluster.lab.claim("web1", VIP)?;
+        cluster.wait_for("the claim to be counted", || {
+            conflicts() >= f64::from(claim)
+        })?;
     }
-    scene.lab.wait_for("ha1 to announce it", WAIT_TIMEOUT, || {
-        scene.arp_monitor.announcements("ha1") > announced
+    cluster.wait_for("ha1 to announce it", || {
+        cluster.arp_monitor.announcements("ha1") > announced
     })?;
     // The client uses the latest announcement, which is again that of ha1.
     let since = Instant::now();
-    scene
-        .lab
-        .wait_for("the client to be served", WAIT_TIMEOUT, || {
-            scene.client.answered_since(since)
-        })?;
+    cluster.wait_for("the client to be served", || {
+        cluster.client.answered_since(since)
+    })?;
     assert!(
-        scene.client.gap(began) < scene::FAILOVER,
+        cluster.client.gap(began) < cluster::FAILOVER,
         "{:?}",
-        scene.client.gap(began)
+        cluster.client.gap(began)
     );
-    assert_eq!(account(&scene)?, before);
-    scene
-        .lab
-        .wait_for("the event in the log", WAIT_TIMEOUT, || {
-            ha1.log_text().contains("vip.conflict")
-        })?;
-    scene.assert_one_answerer();
+    assert_eq!(account(&cluster)?, before);
+    cluster.wait_for("the event in the log", || {
+        ha1.log_text().contains("vip.conflict")
+    })?;
+    cluster.assert_one_answerer();
     Ok(())
 }
 

@@ -9,13 +9,13 @@ use std::time::Instant;
 
 use chinthe_lab::{ConfigSource, Lab, Node, SESSIONS_PORT, Sandbox, TARGET_IPV6};
 
+use crate::support::cluster::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::echo::{serve_echo, serve_udp};
 use crate::support::firewall::await_spreading;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 use crate::support::racks::Speaker;
-use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
-use crate::support::{racks, scene};
+use crate::support::{cluster, racks};
 
 /// The port at which the backend returns all bytes, by TCP and by UDP.
 pub(crate) const ECHO_PORT: u16 = 9001;
@@ -48,7 +48,7 @@ impl Cluster<BehindRouter> {
             [VIP.into(), TARGET_IPV6.into()]
         };
         let config = ConfigSource::Text(config(nodes, vip, speaker.is_some(), options));
-        let lab = scene::default_cluster(sandbox)
+        let lab = cluster::default_cluster(sandbox)
             .nodes(nodes)
             .config(config)
             .without_daemons()
@@ -116,10 +116,9 @@ impl Cluster<BehindRouter> {
                 .as_object()
                 .is_some_and(|shares| shares.keys().eq(&names))
         };
-        self.lab
-            .wait_for(&format!("shares for {names:?}"), WAIT_TIMEOUT, || {
-                nodes.iter().all(agrees)
-            })?;
+        self.wait_for(&format!("shares for {names:?}"), || {
+            nodes.iter().all(agrees)
+        })?;
         if self.is_routed {
             racks::await_routes(&self.lab, nodes)
         } else {
@@ -129,8 +128,8 @@ impl Cluster<BehindRouter> {
 
     pub(crate) fn await_holder(&self, number: usize) -> Outcome {
         let node = self.ha(number);
-        Ok(self.lab.wait_for("the holder", WAIT_TIMEOUT, || {
-            scene::holder(node).as_deref() == Some(node.name())
+        Ok(self.wait_for("the holder", || {
+            cluster::holder(node).as_deref() == Some(node.name())
         })?)
     }
 

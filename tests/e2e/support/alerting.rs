@@ -16,10 +16,10 @@ use chinthe_lab::{Node, holds_within};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::edit::Edit;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
 
 const CONFIGURATION: &str = include_str!("../../../dashboards/alertmanager.yml");
 

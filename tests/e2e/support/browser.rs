@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use chinthe_lab::holds_within;
 use serde_json::{Value, json};
 
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::cluster::WAIT_TIMEOUT;
 
 /// The port of chromedriver on the loopback interface of the lab's hub.
 const PORT: u16 = 9515;

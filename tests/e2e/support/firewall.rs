@@ -6,9 +6,9 @@ use std::fs;
 use chinthe_core::Mac;
 use chinthe_lab::{Lab, Machine, Node};
 
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT, holder};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT, holder};
 
 /// Runs nft(8), which has to succeed. Returns its output.
 pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn Error>> {
@@ -22,10 +22,10 @@ pub(crate) fn nft(machine: &Machine, words: &[&str]) -> Result<String, Box<dyn E
     Ok(String::from_utf8(output.stdout)?)
 }
 
-pub(crate) fn await_table(scene: &Cluster, node: &Node, table: &str) -> Outcome {
+pub(crate) fn await_table(cluster: &Cluster, node: &Node, table: &str) -> Outcome {
     let is_listed =
         || nft(node.machine(), &["list", "tables"]).is_ok_and(|all| all.contains(table));
-    Ok(scene.lab.wait_for(table, WAIT_TIMEOUT, is_listed)?)
+    Ok(cluster.wait_for(table, is_listed)?)
 }
 
 /// Waits until the holder's kernel spreads new connections over exactly these nodes, which are in

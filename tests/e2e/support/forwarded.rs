@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use chinthe_lab::{Lab, Node};
 
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
 
 /// Only the timeout of established connections is longer than this many seconds.
 pub(crate) const LONG_TIMEOUT: u64 = 4 * 24 * 3600;

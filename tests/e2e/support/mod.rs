@@ -5,6 +5,7 @@ pub(crate) mod active_cluster;
 mod admission;
 pub(crate) mod alerting;
 pub(crate) mod browser;
+pub(crate) mod cluster;
 pub(crate) mod echo;
 pub(crate) mod edit;
 pub(crate) mod firewall;
@@ -21,7 +22,6 @@ pub(crate) mod racks;
 #[path = "../../sim/random.rs"]
 pub(crate) mod random_numbers;
 pub(crate) mod reload;
-pub(crate) mod scene;
 pub(crate) mod servers;
 pub(crate) mod session_process;
 pub(crate) mod shop;

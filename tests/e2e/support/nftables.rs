@@ -7,8 +7,8 @@ use chinthe_lab::{Lab, Machine, Node};
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
 
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::harness::Outcome;
-use crate::support::scene::WAIT_TIMEOUT;
 
 /// The fence's table (family netdev).
 const TABLE: &[u8] = b"chinthe\0";

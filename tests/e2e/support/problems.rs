@@ -2,9 +2,9 @@
 
 use chinthe_lab::{Lab, LabError, Node};
 
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
 
 /// The problems that a node reports: for each its kind and its message.
 pub(crate) fn problems(node: &Node) -> Result<Vec<(String, String)>, LabError> {

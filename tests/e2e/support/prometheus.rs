@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use serde_json::Value;
 
-use crate::support::scene::WAIT_TIMEOUT;
+use crate::support::cluster::WAIT_TIMEOUT;
 
 /// The address of Prometheus on the loopback interface of the lab's hub.
 pub(crate) const PORT: u16 = 9090;

@@ -14,10 +14,10 @@ use std::process::Command;
 
 use chinthe_lab::{Lab, Machine, Node};
 
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
 
 /// The addresses of a VIP with a route.
 pub(crate) const VIP: [IpAddr; 2] = [

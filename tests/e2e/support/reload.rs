@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use chinthe_lab::{Lab, LabError, Node};
 
+use crate::support::cluster::{Cluster, backend};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT, backend};
 
 /// Runs `chinthe reload` on `node`. Returns its exit status and output.
 pub(crate) fn reload(node: &Node) -> Result<(Option<i32>, String), Box<dyn Error>> {
@@ -76,25 +76,23 @@ pub(crate) fn shows(node: &Node, web: &str, health: &str) -> bool {
 }
 
 /// Waits until both backends are up and ha1 serves them.
-pub(crate) fn ready(scene: &Cluster) -> Result<(), LabError> {
-    let ha1 = scene.node("ha1")?;
-    scene
-        .lab
-        .wait_for("both backends to be up", WAIT_TIMEOUT, || {
-            ["web1", "web2"]
-                .into_iter()
-                .all(|web| shows(ha1, web, "up"))
-        })
+pub(crate) fn ready(cluster: &Cluster) -> Result<(), LabError> {
+    let ha1 = cluster.node("ha1")?;
+    cluster.wait_for("both backends to be up", || {
+        ["web1", "web2"]
+            .into_iter()
+            .all(|web| shows(ha1, web, "up"))
+    })
 }
 
 /// Waits for so many answers to requests after `since`. No request may fail.
-pub(crate) fn answers(scene: &Cluster, since: Instant, enough: u64) -> Result<[u64; 2], LabError> {
-    let tally = || scene.client.tally(since);
-    scene
-        .lab
-        .wait_for("the client's answers", WAIT_TIMEOUT, || {
-            tally().answered() >= enough
-        })?;
+pub(crate) fn answers(
+    cluster: &Cluster,
+    since: Instant,
+    enough: u64,
+) -> Result<[u64; 2], LabError> {
+    let tally = || cluster.client.tally(since);
+    cluster.wait_for("the client's answers", || tally().answered() >= enough)?;
     let tally = tally();
     assert_eq!(tally.failed(), 0, "{tally:?}");
     Ok(["web1", "web2"].map(|web| tally.answers.get(web).copied().unwrap_or_default()))

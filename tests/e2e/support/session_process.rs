@@ -10,9 +10,9 @@ use std::time::Instant;
 use chinthe_lab::{Lab, Sessions, holds_within};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::echo::assert_all_survive;
 use crate::support::harness::Outcome;
-use crate::support::scene::WAIT_TIMEOUT;
 
 /// The variable with the number of connections. It makes this test program the clients' process.
 const COUNT: &str = "CHINTHE_TEST_SESSIONS";

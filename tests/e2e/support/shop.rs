@@ -11,10 +11,10 @@ use std::time::Duration;
 use chinthe_lab::{Client, ClientPlan, LabError, Node, Sandbox};
 use socket2::SockRef;
 
+use crate::support::cluster::{self, Cluster, VIP, WAIT_TIMEOUT, holder};
 use crate::support::echo::listen_on;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{self, Cluster, VIP, WAIT_TIMEOUT, holder};
 
 /// `web` has the lab's web servers. `app` has those of this file, and `db` takes one of them for a
 /// replica.
@@ -94,7 +94,7 @@ pub(crate) struct Shop {
 impl Cluster<Shop> {
     /// Returns when ha1 holds both VIPs and no node has a problem.
     pub(crate) fn start_shop(sandbox: Sandbox) -> Result<Self, Box<dyn Error>> {
-        let lab = scene::with_file(sandbox, CONFIG).nodes(3);
+        let lab = cluster::with_file(sandbox, CONFIG).nodes(3);
         let lab = lab.start()?;
         let listen = |machine: &str, port: u16, behaviour| -> Result<_, Box<dyn Error>> {
             let listener = listen_on(lab.machine(machine)?, ("0.0.0.0", port))?;
@@ -126,9 +126,9 @@ impl Cluster<Shop> {
             app2,
             spare,
         };
-        let stage = Self { parts, lab };
-        stage.await_healthy()?;
-        Ok(stage)
+        let cluster = Self { parts, lab };
+        cluster.await_healthy()?;
+        Ok(cluster)
     }
 
     /// Waits until ha1 holds `vi_1` and no node has a problem.
@@ -164,9 +164,7 @@ impl Cluster<Shop> {
     pub(crate) fn await_metric(&self, series: &str, wanted: f64) -> Outcome {
         let ha2 = self.lab.node("ha2")?;
         let has_value = || ha2.metric(series).is_ok_and(|value| value == Some(wanted));
-        Ok(self
-            .lab
-            .wait_for(&format!("{series} to be {wanted}"), WAIT_TIMEOUT, has_value)?)
+        Ok(self.wait_for(&format!("{series} to be {wanted}"), has_value)?)
     }
 }
 

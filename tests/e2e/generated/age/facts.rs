@@ -17,8 +17,8 @@ use serde_json::Value;
 
 use super::plan::World;
 use crate::support::alerting::{lasting_alerts, scrape_as};
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::firewall::nft;
-use crate::support::scene::WAIT_TIMEOUT;
 
 pub(super) type Facts = BTreeSet<String>;
 

@@ -16,11 +16,11 @@ use chinthe_lab::{Lab, Node, Sandbox, holds_within};
 use self::facts::Facts;
 use self::plan::{MACHINES, OLDEST, Plan, Step, World};
 use super::seeds::{self, Generator};
+use crate::support::cluster::{WAIT_TIMEOUT, is_ready, members};
 use crate::support::firewall::nft;
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{WAIT_TIMEOUT, is_ready, members};
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),

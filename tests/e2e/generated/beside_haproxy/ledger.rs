@@ -8,7 +8,7 @@ use chinthe_lab::{Node, holds_within};
 
 use super::plan::Plan;
 use super::record::Visit;
-use crate::support::scene::sum;
+use crate::support::cluster::sum;
 
 /// The length of a server's reply. A request has one byte.
 pub(super) const REPLY_BYTES: usize = 4;

@@ -13,9 +13,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::plan::{AFFECTED, Event, Naming, Plan, Server};
 use super::{backends, haproxy_cfg};
 use crate::generated::seeds;
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::WAIT_TIMEOUT;
 use crate::support::servers::run;
 
 /// The column of a server's state in haproxy's `show stat`.

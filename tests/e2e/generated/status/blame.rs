@@ -11,7 +11,7 @@ use super::observation::{Finding, Observation, Problem};
 use super::plan::{FIRST_HOLDER, Fault, Plan, Setup};
 use super::violation::{Violation, Violations};
 use crate::support::alerting::Alert;
-use crate::support::scene::Cluster;
+use crate::support::cluster::Cluster;
 
 /// The lab has no such machine or program, so these words mean one of the cluster's own nodes.
 const STRANGERS: [&str; 3] = ["another machine", "another program", "outside the cluster"];

@@ -12,9 +12,9 @@ use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Mistake, Plan};
 use super::violation::{Violation, Violations};
 use super::wire::{Wire, forget_holder};
 use super::{OBSERVATION_TIME, SETTLE_TIME, bystander, let_pass};
+use crate::support::cluster::{Cluster, VIP};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::Outcome;
-use crate::support::scene::{Cluster, VIP};
 
 /// No machine listens at this port.
 const WRONG_PORT: u16 = 8001;

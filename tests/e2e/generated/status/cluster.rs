@@ -14,11 +14,11 @@ use super::plan::{CHECKED_PORT, Check, Families, Fault, Plan, Setup};
 use super::server::{Server, State};
 use super::wire::connect;
 use crate::generated::seeds;
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::firewall::{accept_packets, drop_packets};
 use crate::support::harness::Outcome;
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 /// The parts of a cluster that runs a plan.
 pub(super) struct Planned {

@@ -49,9 +49,9 @@ use self::plan::{FIRST_HOLDER, Plan};
 use self::violation::{Violation, Violations};
 use self::wire::Wire;
 use super::seeds::Generator;
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, is_installed};
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),

@@ -10,8 +10,8 @@ use super::files::HANG_TIMEOUT;
 use super::observation::{Observation, Status};
 use super::violation::{Violation, Violations};
 use super::wire::{CLIENT_TIMEOUT, Wire, find_holders, forget_holder, is_served};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::harness::Outcome;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 
 /// Takes one more node away while the fault lasts. Only destinations that were served count.
 pub(super) fn check(

@@ -13,8 +13,8 @@ use super::cluster::Planned;
 use super::plan::Fault;
 use super::wire::{Results, Wire, find_holders};
 use crate::support::alerting::{Alert, lasting_alerts, scrape};
+use crate::support::cluster::Cluster;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-use crate::support::scene::Cluster;
 
 /// A problem or a note, as in `status --json`.
 #[derive(Deserialize, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use chinthe_lab::TARGET_IPV6;
 
+use crate::support::cluster::VIP;
 use crate::support::random_numbers::Random;
-use crate::support::scene::VIP;
 
 /// The port that the tracked check of a local program connects to.
 pub(super) const CHECKED_PORT: u16 = 8080;

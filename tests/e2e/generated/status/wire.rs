@@ -17,8 +17,8 @@ use tokio::net::UdpSocket;
 use super::bystander;
 use super::plan::Plan;
 use super::server::PING;
+use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::host;
-use crate::support::scene::WAIT_TIMEOUT;
 
 /// The time after which a client gives up. It is enough to repeat a lost SYN once.
 pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);

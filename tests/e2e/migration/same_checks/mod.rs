@@ -19,9 +19,9 @@ use std::time::Duration;
 use chinthe_import::{Host, Severity};
 use chinthe_lab::{ConfigSource, Lab, Sandbox, holds_within};
 
+use crate::support::cluster::{CHINTHE, Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::scene::{CHINTHE, Cluster, WAIT_TIMEOUT};
 use crate::support::servers::run;
 use rows::{HAPROXY, KEEPALIVED, Row};
 use script::Server;
@@ -435,12 +435,12 @@ fn haproxy_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -> O
     if !is_installed("haproxy", "haproxy") || !is_installed("openssl", "openssl") {
         return Ok(());
     }
-    let stage = Cluster::for_checks(sandbox)?;
+    let cluster = Cluster::for_checks(sandbox)?;
     // Each server is checked once, unless its row has another interval. `inter` also limits the
     // time to connect, so no row has a short one.
     let defaults = "timeout check 1m\n default-server inter 1h agent-inter 1h";
-    stage.compare(HAPROXY, Cluster::verdicts_of_haproxy, |sections| {
-        stage.start_haproxy(defaults, sections)
+    cluster.compare(HAPROXY, Cluster::verdicts_of_haproxy, |sections| {
+        cluster.start_haproxy(defaults, sections)
     })
 }
 
@@ -472,12 +472,12 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         );
         return Ok(());
     }
-    let stage = Cluster::for_checks(sandbox)?;
-    stage.compare(KEEPALIVED, Cluster::verdicts_of_keepalived, |sections| {
+    let cluster = Cluster::for_checks(sandbox)?;
+    cluster.compare(KEEPALIVED, Cluster::verdicts_of_keepalived, |sections| {
         let mut file = "global_defs {\n router_id ha1\n script_user root\n}\n".to_owned();
         for (number, (text, port)) in sections.iter().enumerate() {
             // keepalived needs each brace at the end of a line.
-            let text = stage.lines(text, *port)?.join("\n").replace("{ ", "{\n").replace(" }", "\n}").replace("; ", "\n");
+            let text = cluster.lines(text, *port)?.join("\n").replace("{ ", "{\n").replace(" }", "\n}").replace("; ", "\n");
             // One failure is enough, unless the row has its own number.
             let text = if text.starts_with("vrrp_script") { text } else { text.replacen("{\n", "{\nretry 0\n", 1) };
             let block = match text.strip_prefix("vrrp_script {") {
@@ -498,16 +498,16 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes") || text.contains(OF_EACH_SCRIPT);
         let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !is_general(&line.text));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);
-        let directory = &stage.directory;
+        let directory = &cluster.directory;
         write(&directory.join("keepalived.conf"), &file, 0o644)?;
         fs::write(directory.join("ipvs.c"), WITHOUT_IPVS)?;
         Command::new("cc").args(["-shared", "-fPIC", "-o", "ipvs.so", "ipvs.c"]).current_dir(directory).succeed()?;
-        let mut keepalived = stage.lab.machine("ha2")?.command("keepalived");
+        let mut keepalived = cluster.lab.machine("ha2")?.command("keepalived");
         keepalived.args(["--dont-fork", "--log-console", "--log-detail", "--no-syslog"]).env("LD_PRELOAD", directory.join("ipvs.so"));
         for (option, name) in [("-f", "keepalived.conf"), ("-p", "main.pid"), ("-r", "vrrp.pid"), ("-c", "checkers.pid")] {
             keepalived.arg(option).arg(directory.join(name));
         }
         run(&mut keepalived, &directory.join("original.log"))?;
-        stage.start_chinthe(&imported.toml)
+        cluster.start_chinthe(&imported.toml)
     })
 }

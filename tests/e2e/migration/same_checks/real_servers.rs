@@ -11,9 +11,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::Checks;
 use super::Verdict::{self, Down, Up};
+use crate::support::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, is_installed, peers_are_required};
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, WAIT_TIMEOUT};
 use crate::support::servers::{as_postgres, postgres_programs, run};
 
 /// The lines of a section as in the table, the server's port, and the verdict while the server
@@ -27,9 +27,9 @@ fn has_programs(program: &str, package: &str) -> bool {
 }
 
 /// Compares the verdicts. Then stops the server, after which all of them must be down.
-fn compare(stage: &Cluster<Checks>, cases: &[Case], mut server: Child) -> Outcome {
+fn compare(cluster: &Cluster<Checks>, cases: &[Case], mut server: Child) -> Outcome {
     let sections: Vec<_> = cases.iter().map(|(text, port, _)| (*text, *port)).collect();
-    stage.start_haproxy(
+    cluster.start_haproxy(
         "timeout check 2s\n default-server inter 300ms rise 1 fall 1",
         &sections,
     )?;
@@ -37,17 +37,17 @@ fn compare(stage: &Cluster<Checks>, cases: &[Case], mut server: Child) -> Outcom
         .iter()
         .map(|(text, _, verdict)| (*text, *verdict))
         .collect();
-    stage.await_agreement(&expected, Cluster::verdicts_of_haproxy, |_| None);
+    cluster.await_agreement(&expected, Cluster::verdicts_of_haproxy, |_| None);
     kill_process(Pid::from_child(&server), Signal::TERM)?;
     let stopped: Vec<_> = cases.iter().map(|(text, ..)| (*text, Down)).collect();
-    stage.await_agreement(&stopped, Cluster::verdicts_of_haproxy, |_| None);
+    cluster.await_agreement(&stopped, Cluster::verdicts_of_haproxy, |_| None);
     server.wait()?;
     Ok(())
 }
 
 /// Checks of chinthe that haproxy doesn't have. Each is the options of a `[[check]]`, with its
 /// verdict.
-fn expect_own(stage: &Cluster<Checks>, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
+fn expect_own(cluster: &Cluster<Checks>, port: u16, checks: &[(&str, Verdict)]) -> Outcome {
     let check = |(number, (options, _)): (usize, &(&str, Verdict))| {
         let options = options.replace(", ", "\n");
         format!(
@@ -55,21 +55,17 @@ fn expect_own(stage: &Cluster<Checks>, port: u16, checks: &[(&str, Verdict)]) ->
         )
     };
     let tables: String = checks.iter().enumerate().map(check).collect();
-    stage.start_chinthe(&format!("[cluster]\nname = 'checks'\nseeds = []\n{tables}"))?;
-    stage.await_agreement(checks, Cluster::verdicts_of_chinthe, |_| None);
-    let node = stage.lab.node("ha1")?;
+    cluster.start_chinthe(&format!("[cluster]\nname = 'checks'\nseeds = []\n{tables}"))?;
+    cluster.await_agreement(checks, Cluster::verdicts_of_chinthe, |_| None);
+    let node = cluster.lab.node("ha1")?;
     node.terminate()?;
     node.wait_exit(WAIT_TIMEOUT)?;
     Ok(())
 }
 
 /// Runs a client until the server accepts it.
-fn await_success(stage: &Cluster<Checks>, client: &mut Command) -> Outcome {
-    Ok(stage
-        .lab
-        .wait_for("the server to start", WAIT_TIMEOUT, || {
-            client.succeed().is_ok()
-        })?)
+fn await_success(cluster: &Cluster<Checks>, client: &mut Command) -> Outcome {
+    Ok(cluster.wait_for("the server to start", || client.succeed().is_ok())?)
 }
 
 const NGINX: &str = r#"
@@ -95,11 +91,11 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("nginx", "nginx") {
         return Ok(());
     }
-    let stage = Cluster::for_checks(sandbox)?;
-    let directory = &stage.directory;
-    let log = stage.directory.join("nginx.log");
+    let cluster = Cluster::for_checks(sandbox)?;
+    let directory = &cluster.directory;
+    let log = cluster.directory.join("nginx.log");
     fs::write(directory.join("nginx.conf"), NGINX)?;
-    let mut nginx = stage.lab.machine("web1")?.command("nginx");
+    let mut nginx = cluster.lab.machine("web1")?.command("nginx");
     let server = run(
         nginx
             .arg("-p")
@@ -150,21 +146,21 @@ pub(super) fn nginx_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             Down,
         ),
     ];
-    compare(&stage, &cases, server)
+    compare(&cluster, &cases, server)
 }
 
 pub(super) fn redis_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("redis-server", "redis-server") {
         return Ok(());
     }
-    let stage = Cluster::for_checks(sandbox)?;
+    let cluster = Cluster::for_checks(sandbox)?;
     let start = |options: &str| -> Result<Child, Box<dyn Error>> {
-        let mut server = stage.lab.machine("web1")?.command("env");
-        server.arg("-C").arg(&stage.directory).arg("redis-server");
+        let mut server = cluster.lab.machine("web1")?.command("env");
+        server.arg("-C").arg(&cluster.directory).arg("redis-server");
         server
             .args(options.split(' '))
             .args(["--protected-mode", "no", "--save", ""]);
-        run(&mut server, &stage.directory.join("redis.log"))
+        run(&mut server, &cluster.directory.join("redis.log"))
     };
     let server = start(
         "--port 6379 --tls-port 6380 --tls-cert-file tls.pem --tls-key-file tls.pem --tls-ca-cert-file tls.pem",
@@ -194,7 +190,7 @@ pub(super) fn redis_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             Down,
         ),
     ];
-    compare(&stage, &cases, server)?;
+    compare(&cluster, &cases, server)?;
     Ok(replica.kill()?)
 }
 
@@ -211,11 +207,11 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     let Some(programs) = postgres_programs().filter(|_| is_possible) else {
         return Ok(());
     };
-    let stage = Cluster::for_checks(sandbox)?;
-    let web1 = stage.lab.machine("web1")?;
-    let directory = stage.directory.join("postgres");
+    let cluster = Cluster::for_checks(sandbox)?;
+    let web1 = cluster.lab.machine("web1")?;
+    let directory = cluster.directory.join("postgres");
     fs::create_dir(&directory)?;
-    fs::copy(stage.directory.join("tls.pem"), directory.join("tls.pem"))?;
+    fs::copy(cluster.directory.join("tls.pem"), directory.join("tls.pem"))?;
     let access = "local all all trust\nhost sameuser monitor all scram-sha-256\nhost all postgres all trust\nhostssl all secure all trust\n";
     fs::write(directory.join("access"), access)?;
     Command::new("chown")
@@ -246,9 +242,9 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             "-k",
         ])
         .arg(&directory);
-    let server = run(&mut server, &stage.directory.join("postgres.log"))?;
+    let server = run(&mut server, &cluster.directory.join("postgres.log"))?;
     await_success(
-        &stage,
+        &cluster,
         command(Path::new("psql"))
             .arg("-h")
             .arg(&directory)
@@ -268,22 +264,22 @@ pub(super) fn postgres_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             Down,
         ),
     ];
-    expect_own(&stage, 5432, &own)?;
+    expect_own(&cluster, 5432, &own)?;
     let cases = [
         ("option pgsql-check user monitor", 5432, Up),
         ("option pgsql-check user postgres", 5432, Up),
         ("option pgsql-check user secure", 5432, Down),
     ];
-    compare(&stage, &cases, server)
+    compare(&cluster, &cases, server)
 }
 
 pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("mariadbd", "mariadb-server") {
         return Ok(());
     }
-    let stage = Cluster::for_checks(sandbox)?;
-    let web1 = stage.lab.machine("web1")?;
-    let directory = stage.directory.display();
+    let cluster = Cluster::for_checks(sandbox)?;
+    let web1 = cluster.lab.machine("web1")?;
+    let directory = cluster.directory.display();
     let common = format!(
         "--no-defaults --datadir={directory}/mariadb --innodb-log-file-size=4M --innodb-buffer-pool-size=8M --user=root --skip-name-resolve"
     );
@@ -296,12 +292,12 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     );
     let server = run(
         web1.command("mariadbd").args(options.split(' ')),
-        &stage.directory.join("mariadb.log"),
+        &cluster.directory.join("mariadb.log"),
     )?;
     let users = "CREATE USER monitor, locked IDENTIFIED BY 'x'; CREATE USER secure REQUIRE SSL; CREATE DATABASE shop; \
                  GRANT SELECT ON shop.* TO secure";
     await_success(
-        &stage,
+        &cluster,
         web1.command("mariadb").args([
             "--no-defaults",
             "-uroot",
@@ -321,14 +317,14 @@ pub(super) fn mariadb_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             Down,
         ),
     ];
-    expect_own(&stage, 3306, &own)?;
+    expect_own(&cluster, 3306, &own)?;
     let cases = [
         ("option mysql-check", 3306, Up),
         ("option mysql-check user monitor", 3306, Up),
         ("option mysql-check user locked", 3306, Down),
         ("option mysql-check user secure post-41", 3306, Down),
     ];
-    compare(&stage, &cases, server)
+    compare(&cluster, &cases, server)
 }
 
 /// Postfix uses accounts that every Debian system has, so that it runs without being installed.
@@ -371,8 +367,8 @@ pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
     if !has_programs("haproxy", "haproxy") || !has_users(&sandbox) {
         return Ok(());
     }
-    let stage = Cluster::for_checks(sandbox)?;
-    let directory = stage.directory.join("postfix");
+    let cluster = Cluster::for_checks(sandbox)?;
+    let directory = cluster.directory.join("postfix");
     for name in ["data", "queue/pid", "queue/private", "queue/public"] {
         fs::create_dir_all(directory.join(name))?;
     }
@@ -387,7 +383,7 @@ pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
             .replace("ROOT", &root.to_string_lossy()),
     )?;
     fs::write(directory.join("master.cf"), POSTFIX_SERVICES)?;
-    let mut master = stage
+    let mut master = cluster
         .lab
         .machine("web1")?
         .command(root.join("usr/lib/postfix/sbin/master"));
@@ -407,5 +403,5 @@ pub(super) fn postfix_gets_the_same_verdicts(sandbox: Sandbox) -> Outcome {
         ("option smtpchk", 26, Down),
         ("option smtpchk", 27, Down),
     ];
-    compare(&stage, &cases, server)
+    compare(&cluster, &cases, server)
 }

@@ -13,6 +13,7 @@ use socket2::SockRef;
 use super::recording::Recording;
 use crate::election::wall_clock;
 use crate::support::alerting::{Scrape, target};
+use crate::support::cluster::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
 use crate::support::firewall::drop_packets;
 use crate::support::harness::Outcome;
@@ -20,7 +21,6 @@ use crate::support::host;
 use crate::support::problems::{await_listed, await_problem};
 use crate::support::program::Program;
 use crate::support::reload::change;
-use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::shop::{Behaviour, CONFIG, Shop};
 
 const ALL: &[&str] = &["ha1", "ha2", "ha3"];
@@ -55,7 +55,7 @@ pub(super) fn only_wait(stream: &mut TcpStream) -> io::Result<()> {
 
 /// Sends one client to `quiet`. Only its connect has to succeed.
 fn visit(it: &Recording<'_>, habit: Habit) -> io::Result<()> {
-    let client = it.stage.lab.machine("client").map_err(io::Error::other)?;
+    let client = it.cluster.lab.machine("client").map_err(io::Error::other)?;
     let connect = || TcpStream::connect_timeout(&(VIP, QUIET_PORT).into(), WAIT_TIMEOUT);
     let mut stream = client.namespace().within(connect)?;
     stream.set_read_timeout(Some(Duration::from_millis(200)))?;
@@ -65,7 +65,7 @@ fn visit(it: &Recording<'_>, habit: Habit) -> io::Result<()> {
 
 /// Sends clients to `quiet`, one after the other, for [`LONG_ENOUGH`].
 pub(super) fn serve(it: &Recording<'_>, behaviour: Behaviour, habit: Habit) -> Outcome {
-    it.stage.set_spare(behaviour);
+    it.cluster.set_spare(behaviour);
     let began = Instant::now();
     let mut clients = 0;
     while began.elapsed() < LONG_ENOUGH || clients < 20 {
@@ -81,8 +81,8 @@ pub(super) fn serve(it: &Recording<'_>, behaviour: Behaviour, habit: Habit) -> O
 }
 
 pub(super) fn fail_quiet(it: &Recording<'_>, behaviour: Behaviour, habit: Habit) -> Outcome {
-    it.stage.set_spare(behaviour);
-    let lab = &it.stage.lab;
+    it.cluster.set_spare(behaviour);
+    let lab = &it.cluster.lab;
     let ha1 = lab.node("ha1")?;
     let series = "chinthe_service_silent{service=\"quiet\"}";
     Ok(lab.wait_for(series, 2 * WAIT_TIMEOUT, || {
@@ -97,12 +97,12 @@ pub(super) fn fail_quiet(it: &Recording<'_>, behaviour: Behaviour, habit: Habit)
 
 pub(super) fn fail_one_client(it: &mut Recording<'_>) -> Outcome {
     visit(it, ask)?;
-    it.stage.set_spare(Behaviour::Resets);
+    it.cluster.set_spare(Behaviour::Resets);
     Ok(visit(it, ask)?)
 }
 
 pub(super) fn fail_app2(it: &Recording<'_>, behaviour: Behaviour) -> Outcome {
-    it.stage.set_app2(behaviour);
+    it.cluster.set_app2(behaviour);
     it.await_problem(&["ha1"], "backend_silent", "app/app2")
 }
 
@@ -125,16 +125,16 @@ pub(super) fn stop_a_second_backend(it: &mut Recording<'_>) -> Outcome {
 }
 
 pub(super) fn answer_503(it: &mut Recording<'_>) -> Outcome {
-    it.stage.set_app2(Behaviour::Unavailable);
-    await_problem(&it.stage.lab, "ha1", "backend_down", &["app/app2", "503"])?;
+    it.cluster.set_app2(Behaviour::Unavailable);
+    await_problem(&it.cluster.lab, "ha1", "backend_down", &["app/app2", "503"])?;
     it.await_problem(ALL, "backend_down", "app/app2")
 }
 
 /// A kernel whose accept queue is full drops SYNs, and their senders repeat them after a second.
 pub(super) fn accept_slowly(it: &mut Recording<'_>) -> Outcome {
     let some_syns = "tcp dport 81 tcp flags syn numgen inc mod 7 0";
-    drop_packets(it.stage.lab.machine("web2")?, "input", some_syns)?;
-    it.stage.set_app2(Behaviour::Slow);
+    drop_packets(it.cluster.lab.machine("web2")?, "input", some_syns)?;
+    it.cluster.set_app2(Behaviour::Slow);
     it.await_count("chinthe_service_connect_retries_total{service=\"app\"}")
 }
 
@@ -145,7 +145,12 @@ pub(super) fn remove_name(it: &mut Recording<'_>) -> Outcome {
 
 fn open_connections(it: &mut Recording<'_>, count: usize) -> Outcome {
     let connect = || (0..count).map(|_| TcpStream::connect((VIP, 80))).collect();
-    it.open = it.stage.lab.machine("web1")?.namespace().within(connect)?;
+    it.open = it
+        .cluster
+        .lab
+        .machine("web1")?
+        .namespace()
+        .within(connect)?;
     Ok(())
 }
 
@@ -155,11 +160,11 @@ pub(super) fn approach_limit(it: &mut Recording<'_>) -> Outcome {
 
 pub(super) fn flood(it: &mut Recording<'_>) -> Outcome {
     open_connections(it, 200)?;
-    await_problem(&it.stage.lab, "ha2", "port_full", &[])
+    await_problem(&it.cluster.lab, "ha2", "port_full", &[])
 }
 
 pub(super) fn lose_all_power(it: &mut Recording<'_>) -> Outcome {
-    for node in it.stage.lab.nodes() {
+    for node in it.cluster.lab.nodes() {
         node.power_off()?;
     }
     it.record(1);
@@ -173,16 +178,16 @@ pub(super) fn lose_node_and_backend(it: &mut Recording<'_>) -> Outcome {
 }
 
 pub(super) fn stop_cleanly(it: &mut Recording<'_>) -> Outcome {
-    let ha3 = it.stage.lab.node("ha3")?;
+    let ha3 = it.cluster.lab.node("ha3")?;
     ha3.terminate()?;
     ha3.wait_exit(WAIT_TIMEOUT)?;
     ha3.machine().remove_interface()?;
-    it.stage
+    it.cluster
         .await_metric("chinthe_member_stopped{member=\"ha3\"}", 1.0)
 }
 
 pub(super) fn crash_repeatedly(it: &mut Recording<'_>) -> Outcome {
-    let ha3 = it.stage.lab.node("ha3")?;
+    let ha3 = it.cluster.lab.node("ha3")?;
     for _ in 0..5 {
         let started_at = || ha3.metric("process_start_time_seconds").ok().flatten();
         let before = started_at();
@@ -190,7 +195,7 @@ pub(super) fn crash_repeatedly(it: &mut Recording<'_>) -> Outcome {
         while started_at() == before {
             ha3.kill9_both()?;
             ha3.start()?;
-            it.stage.await_healthy()?;
+            it.cluster.await_healthy()?;
         }
         it.record(1);
         it.hold(1);
@@ -213,7 +218,7 @@ pub(super) fn add_second_cluster(scrape: &mut Scrape) {
 
 /// Prometheus keeps the last list of targets that it got from the dead machine.
 pub(super) fn replace_node(it: &mut Recording<'_>) -> Outcome {
-    let lab = &it.stage.lab;
+    let lab = &it.cluster.lab;
     let ha3 = lab.node("ha3")?;
     let config = CONFIG.with_text("192.168.56.23", "192.168.56.24");
     ha3.power_off()?;
@@ -227,19 +232,19 @@ pub(super) fn replace_node(it: &mut Recording<'_>) -> Outcome {
     machine.remove_address(machine.address())?;
     machine.add_address(Ipv4Addr::new(192, 168, 56, 24), 24)?;
     ha3.start()?;
-    it.stage.await_healthy()?;
+    it.cluster.await_healthy()?;
     it.alter_with(|scrape| {
         scrape.insert(format!("up{{{}}}", target("ha3", "old")), "0".into());
     })
 }
 
 pub(super) fn take_address(it: &mut Recording<'_>) -> Outcome {
-    it.stage.lab.machine("web2")?.add_address(VIP, 32)?;
+    it.cluster.lab.machine("web2")?.add_address(VIP, 32)?;
     it.await_problem(&["ha1"], "vip_used_elsewhere", "vi_1")
 }
 
 pub(super) fn flap_check(it: &mut Recording<'_>) -> Outcome {
-    let lab = &it.stage.lab;
+    let lab = &it.cluster.lab;
     let ha1 = lab.node("ha1")?;
     for (number, is_up) in [("1", 0.0), ("0", 1.0)].repeat(3) {
         fs::write(ha1.machine().run_directory().join("demote"), number)?;
@@ -257,7 +262,7 @@ pub(super) fn flap_check(it: &mut Recording<'_>) -> Outcome {
 }
 
 pub(super) fn switch_forwarding_off(it: &mut Recording<'_>) -> Outcome {
-    for node in it.stage.lab.nodes() {
+    for node in it.cluster.lab.nodes() {
         // This is the fault.
         host::set(node.machine(), "ipv4/ip_forward", "0")?;
     }
@@ -269,9 +274,9 @@ pub(super) fn close_port_beside_empty_service(it: &mut Recording<'_>) -> Outcome
     stop_all_backends(it)?;
     it.record(6);
     // Otherwise the VIP tries each node first, and the replay would stretch one try to minutes.
-    it.stage.operate("drain --node ha2")?;
-    it.stage.operate("drain --node ha3")?;
-    for node in it.stage.lab.nodes() {
+    it.cluster.operate("drain --node ha2")?;
+    it.cluster.operate("drain --node ha3")?;
+    for node in it.cluster.lab.nodes() {
         drop_packets(
             node.machine(),
             "input",
@@ -279,7 +284,7 @@ pub(super) fn close_port_beside_empty_service(it: &mut Recording<'_>) -> Outcome
         )?;
     }
     let series = "chinthe_vip_path_up{vip=\"vi_2\",service=\"db\"}";
-    let lab = &it.stage.lab;
+    let lab = &it.cluster.lab;
     let fails = || {
         lab.nodes()
             .iter()
@@ -290,7 +295,7 @@ pub(super) fn close_port_beside_empty_service(it: &mut Recording<'_>) -> Outcome
 
 /// ha1 accepts a second secret, and waits for the other nodes.
 pub(super) fn begin_rotation(it: &mut Recording<'_>) -> Outcome {
-    let ha1 = it.stage.lab.node("ha1")?;
+    let ha1 = it.cluster.lab.node("ha1")?;
     let mut command = ha1.command();
     command
         .args(["secret", "rotate", "-", "--config"])
@@ -306,15 +311,15 @@ pub(super) fn begin_rotation(it: &mut Recording<'_>) -> Outcome {
     BufReader::new(output).read_line(&mut String::new())?;
     rotation.kill()?;
     rotation.wait()?;
-    await_listed(&it.stage.lab, "ha2", "secret_rotating", &[])?;
+    await_listed(&it.cluster.lab, "ha2", "secret_rotating", &[])?;
     it.record(1);
     it.hold(10);
     Ok(())
 }
 
 pub(super) fn reboot_each_node(it: &mut Recording<'_>) -> Outcome {
-    let stage = it.stage;
-    for node in stage.lab.nodes() {
+    let cluster = it.cluster;
+    for node in cluster.lab.nodes() {
         let name = node.name();
         node.command().args(["drain", "--node", name]).succeed()?;
         it.record(1);
@@ -328,20 +333,18 @@ pub(super) fn reboot_each_node(it: &mut Recording<'_>) -> Outcome {
             node.metric("chinthe_ready")
                 .is_ok_and(|ready| ready == Some(1.0))
         };
-        stage
-            .lab
-            .wait_for("the node to be ready", WAIT_TIMEOUT, is_ready)?;
+        cluster.wait_for("the node to be ready", is_ready)?;
         node.command().args(["ready", "--node", name]).succeed()?;
-        stage.await_healthy()?;
+        cluster.await_healthy()?;
         it.record(1);
     }
     Ok(())
 }
 
 fn lose_power(it: &mut Recording<'_>) -> Outcome {
-    it.stage.lab.node("ha1")?.power_off()?;
+    it.cluster.lab.node("ha1")?.power_off()?;
     await_problem(
-        &it.stage.lab,
+        &it.cluster.lab,
         "ha2",
         "member_lost",
         &["`ha1` is unreachable"],
@@ -350,11 +353,11 @@ fn lose_power(it: &mut Recording<'_>) -> Outcome {
 
 /// Each side keeps a backend, so both hold the VIPs.
 pub(super) fn split(it: &mut Recording<'_>) -> Outcome {
-    let lab = &it.stage.lab;
+    let lab = &it.cluster.lab;
     ["ha1", "web2"]
         .into_iter()
         .try_for_each(|name| lab.machine(name)?.cut_off(true))?;
-    it.stage
+    it.cluster
         .await_metric("chinthe_vip_active{vip=\"vi_2\"}", 1.0)?;
     await_problem(lab, "ha1", "member_lost", &["`ha2` is unreachable"])?;
     await_problem(lab, "ha2", "member_lost", &["`ha1` is unreachable"])
@@ -365,33 +368,33 @@ pub(super) fn split(it: &mut Recording<'_>) -> Outcome {
 /// `vi_1` tracks a service, so its failback can come later than that of `vi_2`. A scrape in between
 /// would stretch that to a minute.
 pub(super) fn flap(it: &mut Recording<'_>) -> Outcome {
-    let stage = it.stage;
-    let machine = it.stage.lab.machine("ha1")?;
+    let cluster = it.cluster;
+    let machine = it.cluster.lab.machine("ha1")?;
     let await_both_on = |node: &str| {
         let series = |vip| format!("chinthe_vip_holder_info{{vip=\"{vip}\",holder=\"{node}\"}}");
         ["vi_1", "vi_2"]
             .into_iter()
-            .try_for_each(|vip| stage.await_metric(&series(vip), 1.0))
+            .try_for_each(|vip| cluster.await_metric(&series(vip), 1.0))
     };
     for _ in 0..3 {
         machine.unplug()?;
         await_both_on("ha2")?;
         machine.plug()?;
         await_both_on("ha1")?;
-        stage.await_healthy()?;
+        cluster.await_healthy()?;
         it.record(1);
     }
     Ok(())
 }
 
 pub(super) fn close_port(it: &mut Recording<'_>) -> Outcome {
-    drop_packets(it.stage.lab.machine("ha1")?, "input", "tcp dport 80")?;
-    await_problem(&it.stage.lab, "ha2", "path_avoided", &[])
+    drop_packets(it.cluster.lab.machine("ha1")?, "input", "tcp dport 80")?;
+    await_problem(&it.cluster.lab, "ha2", "path_avoided", &[])
 }
 
 /// Starts ha3 again, with variables in its environment.
-fn restart_ha3(stage: &Cluster<Shop>, variables: &[(&str, &str)]) -> Outcome {
-    let ha3 = stage.lab.node("ha3")?;
+fn restart_ha3(cluster: &Cluster<Shop>, variables: &[(&str, &str)]) -> Outcome {
+    let ha3 = cluster.lab.node("ha3")?;
     ha3.terminate()?;
     ha3.wait_exit(WAIT_TIMEOUT)?;
     Ok(ha3.start_with(|command| {
@@ -403,7 +406,7 @@ fn restart_ha3(stage: &Cluster<Shop>, variables: &[(&str, &str)]) -> Outcome {
 }
 
 pub(super) fn use_wrong_secret(it: &mut Recording<'_>) -> Outcome {
-    let secret = it.stage.lab.node("ha3")?.secret().with_extension("other");
+    let secret = it.cluster.lab.node("ha3")?.secret().with_extension("other");
     let mut file = fs::OpenOptions::new()
         .create_new(true)
         .write(true)
@@ -411,11 +414,11 @@ pub(super) fn use_wrong_secret(it: &mut Recording<'_>) -> Outcome {
         .open(&secret)?;
     file.write_all(b"another secret of more than thirty-two bytes")?;
     restart_ha3(
-        it.stage,
+        it.cluster,
         &[("CHINTHE_SECRET_FILE", &secret.to_string_lossy())],
     )?;
-    await_problem(&it.stage.lab, "ha1", "peer_refused", &[])?;
-    await_problem(&it.stage.lab, "ha3", "vip_used_elsewhere", &[])
+    await_problem(&it.cluster.lab, "ha1", "peer_refused", &[])?;
+    await_problem(&it.cluster.lab, "ha3", "vip_used_elsewhere", &[])
 }
 
 pub(super) fn set_clock_ahead(it: &mut Recording<'_>) -> Outcome {
@@ -425,13 +428,13 @@ pub(super) fn set_clock_ahead(it: &mut Recording<'_>) -> Outcome {
         ("FAKETIME", "+1h"),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
     ];
-    restart_ha3(it.stage, &variables)?;
-    await_problem(&it.stage.lab, "ha1", "clocks_differ", &[])
+    restart_ha3(it.cluster, &variables)?;
+    await_problem(&it.cluster.lab, "ha1", "clocks_differ", &[])
 }
 
 pub(super) fn change_one_file(it: &mut Recording<'_>) -> Outcome {
     change(
-        it.stage.lab.node("ha3")?,
+        it.cluster.lab.node("ha3")?,
         &CONFIG.with("service.0.max_connections", 60),
     )
     .map(drop)
@@ -440,7 +443,7 @@ pub(super) fn change_one_file(it: &mut Recording<'_>) -> Outcome {
 pub(super) fn work_on_backends(it: &mut Recording<'_>) -> Outcome {
     // The service refuses this address. The reset may arrive before `connect` returns.
     let _ = it
-        .stage
+        .cluster
         .lab
         .machine("web2")?
         .namespace()
@@ -448,11 +451,11 @@ pub(super) fn work_on_backends(it: &mut Recording<'_>) -> Outcome {
     it.await_count(
         "chinthe_service_connections_rejected_total{service=\"web\",reason=\"not_allowed\"}",
     )?;
-    it.stage.operate("drain web/web1")?;
+    it.cluster.operate("drain web/web1")?;
     it.set_web("web1", false)?;
     it.record(4);
     it.set_web("web1", true)?;
-    it.stage.operate("ready web/web1")?;
+    it.cluster.operate("ready web/web1")?;
     for _ in 0..3 {
         it.record(1);
         it.set_web("web2", false)?;
@@ -463,13 +466,13 @@ pub(super) fn work_on_backends(it: &mut Recording<'_>) -> Outcome {
 }
 
 pub(super) fn work_on_nodes(it: &mut Recording<'_>) -> Outcome {
-    for node in it.stage.lab.nodes() {
+    for node in it.cluster.lab.nodes() {
         node.command().arg("upgrade").succeed()?;
         it.record(1);
     }
-    it.stage.operate("drain --node ha1")?;
+    it.cluster.operate("drain --node ha1")?;
     it.record(1);
-    let ha1 = it.stage.lab.node("ha1")?;
+    let ha1 = it.cluster.lab.node("ha1")?;
     ha1.terminate()?;
     ha1.wait_exit(WAIT_TIMEOUT)?;
     Ok(ha1.machine().remove_interface()?)

@@ -8,9 +8,9 @@ use std::{fs, thread};
 use chinthe_lab::Node;
 
 use crate::support::alerting::{Scrape, scrape};
+use crate::support::cluster::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
-use crate::support::scene::{Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::shop::{Behaviour, Shop};
 
 /// The series that show the state of the cluster, as opposed to its traffic.
@@ -25,7 +25,7 @@ const STATE: [&str; 7] = [
 ];
 
 pub(super) struct Recording<'a> {
-    pub(super) stage: &'a Cluster<Shop>,
+    pub(super) cluster: &'a Cluster<Shop>,
     /// One for each minute, with all nodes.
     pub(super) scrapes: Vec<Scrape>,
     /// The minute in which Prometheus restarts.
@@ -40,12 +40,12 @@ impl<'a> Recording<'a> {
     /// Repairs the backends, and reboots all nodes at once with this configuration, so that they
     /// forget the previous incident.
     pub(super) fn begin(
-        stage: &'a Cluster<Shop>,
+        cluster: &'a Cluster<Shop>,
         config: &str,
     ) -> Result<Self, Box<dyn std::error::Error>> {
-        let lab = &stage.lab;
-        stage.set_app2(Behaviour::Healthy);
-        stage.set_spare(Behaviour::Healthy);
+        let lab = &cluster.lab;
+        cluster.set_app2(Behaviour::Healthy);
+        cluster.set_spare(Behaviour::Healthy);
         for name in ["web1", "web2"] {
             lab.web(name)?.start()?;
         }
@@ -58,7 +58,7 @@ impl<'a> Recording<'a> {
             node.power_off()?;
         }
         let mut recording = Self {
-            stage,
+            cluster,
             scrapes: Vec::new(),
             restart: None,
             alter: |_| {},
@@ -76,7 +76,7 @@ impl<'a> Recording<'a> {
                 .succeed()?;
             node.start()?;
         }
-        stage.await_healthy()?;
+        cluster.await_healthy()?;
         recording.record(1);
         recording.hold(1);
         Ok(recording)
@@ -95,15 +95,15 @@ impl<'a> Recording<'a> {
     /// Writes `/etc/hosts` of all nodes.
     pub(super) fn set_hosts(&self, text: &str) -> Outcome {
         Ok(fs::write(
-            self.stage.lab.logs().with_file_name("hosts"),
+            self.cluster.lab.logs().with_file_name("hosts"),
             text,
         )?)
     }
 
     /// Starts or stops a web server, and waits until all nodes have noticed it.
     pub(super) fn set_web(&self, name: &str, is_up: bool) -> Outcome {
-        let lab = &self.stage.lab;
-        let web = self.stage.lab.web(name)?;
+        let lab = &self.cluster.lab;
+        let web = self.cluster.lab.web(name)?;
         if is_up { web.start() } else { web.stop() }?;
         let verdict = if is_up { "up" } else { "down" };
         let series = format!(
@@ -115,8 +115,8 @@ impl<'a> Recording<'a> {
 
     /// Waits until a counter of ha1 is above 0.
     pub(super) fn await_count(&self, series: &str) -> Outcome {
-        let lab = &self.stage.lab;
-        let ha1 = self.stage.lab.node("ha1")?;
+        let lab = &self.cluster.lab;
+        let ha1 = self.cluster.lab.node("ha1")?;
         Ok(lab.wait_for(series, WAIT_TIMEOUT, || {
             ha1.metric(series).is_ok_and(|count| count > Some(0.0))
         })?)
@@ -124,7 +124,7 @@ impl<'a> Recording<'a> {
 
     /// Waits until each of these nodes has found a problem itself.
     pub(super) fn await_problem(&self, nodes: &[&str], kind: &str, subject: &str) -> Outcome {
-        let lab = &self.stage.lab;
+        let lab = &self.cluster.lab;
         let series = format!("chinthe_node_problems{{kind=\"{kind}\",subject=\"{subject}\"}}");
         for name in nodes {
             let node = lab.node(name)?;
@@ -149,7 +149,7 @@ impl<'a> Recording<'a> {
                 started_at.elapsed() < 3 * WAIT_TIMEOUT,
                 "the state changes all the time"
             );
-            let latest = self.stage.lab.nodes().iter().flat_map(scrape).collect();
+            let latest = self.cluster.lab.nodes().iter().flat_map(scrape).collect();
             steady.retain(|earlier| state(earlier).eq(state(&latest)));
             steady.push(latest);
             // Each backend gets clients in this time.
