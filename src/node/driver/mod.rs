@@ -32,6 +32,7 @@ use crate::background::reload::{Checked, Method, RunningNode};
 use crate::cluster::adoption::Adoption;
 use crate::cluster::roster;
 use crate::guard_supervisor::GuardSupervisor;
+use crate::report::decision_log::DecisionLog;
 use crate::report::{Reporter, snapshot};
 use crate::services::{Services, paths};
 use crate::setup::listeners::{Listener, Opened};
@@ -80,6 +81,7 @@ pub(super) struct Driver {
     pub(super) adoption: Adoption,
     pub(super) admin: AdminListeners,
     pub(super) report: Reporter,
+    pub(super) decisions: DecisionLog,
     pub(super) upgrade: Option<Attempt>,
     pub(super) check_launcher_at: Time,
     pub(super) round: Round,
@@ -111,7 +113,7 @@ impl Driver {
         // Record the inputs without carrying out the core's outputs: during an upgrade, the new
         // daemon must send nothing before it has the old daemon's state.
         for input in self.services.listening_changes(&self.core, &self.node) {
-            self.core.record(input, clock::now());
+            self.record(input, clock::now());
         }
         if let Some(Err(error)) =
             inheritance.map(|inheritance| upgrade::take_over(&mut self, inheritance))
@@ -257,6 +259,11 @@ impl Driver {
 
     // From the parts to the core.
 
+    fn record(&mut self, input: Input, now: Time) {
+        self.decisions.log_input(&input, &self.core);
+        self.core.record(input, now);
+    }
+
     fn handle(&mut self, input: Input) {
         self.handle_all(vec![input]);
     }
@@ -265,7 +272,7 @@ impl Driver {
         if !inputs.is_empty() {
             let now = clock::now();
             for input in inputs {
-                self.core.record(input, now);
+                self.record(input, now);
             }
             self.carry_out_outputs();
         }
@@ -625,7 +632,7 @@ impl Driver {
         overrides::check_move(&self.core, &self.node, &target, request, now)?;
         for setting in &request.settings {
             let entry = overrides::entry(&self.core, &self.node, setting, request.duration, now);
-            self.core.record(
+            self.record(
                 Input::Override {
                     target: target.clone(),
                     entry,
@@ -666,6 +673,7 @@ impl Driver {
     }
 
     fn carry_out(&mut self, output: Output) {
+        self.decisions.log_output(&output, &self.core);
         match output {
             Output::Advertise(advertisement) => {
                 self.network

@@ -1,6 +1,7 @@
 //! What the node reports: status, problems, explanations, takeovers.
 
 mod closed_ports;
+pub(crate) mod decision_log;
 pub(crate) mod event_history;
 mod explanation;
 pub(crate) mod failovers;
@@ -483,6 +484,12 @@ impl Reporter {
         let Some((service, backend)) = core.backend(id) else {
             return;
         };
+        tracing::debug!(
+            service = service.name(),
+            backend = backend.name(),
+            reason,
+            "a connection to the backend has failed or is late; the client is retried if it has attempts left"
+        );
         // Ignore connections that began before the backend went into maintenance.
         if backend.admin() == AdminState::Maint {
             return;

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::decision_log::DecisionLog;
 use super::problem_watch::ProblemWatch;
 use super::problems;
 use super::publisher::Snapshots;
@@ -111,12 +112,16 @@ impl Observer {
         let mut logged = BTreeMap::new();
         let mut down = Addresses::new();
         let mut connections = OwnConnections::default();
+        let mut decisions = DecisionLog::default();
         let mut published = Vec::new();
         while snapshots.changed().await.is_ok() {
             if let Some(snapshot) = self.snapshot() {
                 let counters = self.counters();
                 let own = self.own_problems(&snapshot, &counters);
                 summaries.send_replace(snapshot.summary(snapshot.all_problems(&own, snapshot.now)));
+                if DecisionLog::is_enabled() {
+                    decisions.log_order_of_nodes(&snapshot.status(&counters, &own, snapshot.now));
+                }
                 if !snapshot.is_stopping {
                     logged = log_changes(&own, &snapshot.node.identity.name, logged);
                     down = emit_address_events(&own, &snapshot.core, down);

@@ -22,6 +22,7 @@ use crate::driver::network::Network;
 use crate::driver::upgrade::Inheritance;
 use crate::driver::{Driver, DriverExit};
 use crate::report::Reporter;
+use crate::report::decision_log::DecisionLog;
 use crate::report::event_history::EventHistory;
 use crate::report::observer::Observer;
 use crate::services::forwarding::Forwarding;
@@ -351,6 +352,7 @@ fn assemble(
         admin,
         report,
         adoption: Adoption::default(),
+        decisions: DecisionLog::default(),
         upgrade: None,
         check_launcher_at: clock::now(),
         round: Round::default(),

@@ -15,6 +15,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_keeps_the_vip_until_it_has_lost_its_last_backend),
     test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
     test_fn!(health_views_of_dead_members_are_ignored).long(),
+    test_fn!(the_log_shows_each_step_of_a_failover_and_no_secret).long(),
 ];
 
 /// The health check interval in the configuration.
@@ -210,5 +211,27 @@ fn health_views_of_dead_members_are_ignored(sandbox: Sandbox) -> Outcome {
         )?;
         assert!(cluster::is_ready(node));
     }
+    Ok(())
+}
+
+fn the_log_shows_each_step_of_a_failover_and_no_secret(sandbox: Sandbox) -> Outcome {
+    let cluster =
+        Cluster::of(cluster::default_cluster(sandbox).environment("CHINTHE_LOG", "trace"))?;
+    let ha2 = cluster.node("ha2")?;
+    let await_line = |words| cluster.wait_for(words, || ha2.log_text().contains(words));
+    await_line("`ha2` in the order of `vi_1`: place 2, faults 0, priority 102")?;
+    cluster.node("ha1")?.power_off()?;
+    for words in [
+        "`ha2` advertises `vi_1`: claims it",
+        "the guard has probed the address",
+        "order to the guard for the address of `vi_1`: hold it",
+        "`ha1` is dead",
+        "input of the core",
+        "output of the core",
+    ] {
+        await_line(words)?;
+    }
+    let secret = std::fs::read_to_string(ha2.secret())?;
+    assert!(!ha2.log_text().contains(secret.trim()));
     Ok(())
 }

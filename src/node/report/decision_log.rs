@@ -1,0 +1,273 @@
+//! The log's levels `debug` and `trace`: why a VIP moves or stays.
+//!
+//! The core doesn't log. So these lines are derived from its inputs and outputs, and from the status.
+//! Most of those repeat many times a second, and `debug` has only their changes.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tracing::{Level, debug, enabled, trace};
+
+use chinthe_core::guard::VipOrder;
+use chinthe_core::{
+    Advertisement, Core, Input, Mac, MemberId, Message, Output, Time, VipId, VipState,
+};
+use chinthe_privileged::clock;
+use chinthe_report::status::Status;
+
+/// A topic without a line for this long is forgotten, so its next line is logged again.
+const MEMORY: Duration = Duration::from_secs(5);
+
+/// The latest line about each topic.
+#[derive(Debug, Default)]
+pub(crate) struct DecisionLog {
+    latest: BTreeMap<String, (String, Time)>,
+    cleans_up_at: Time,
+}
+
+impl DecisionLog {
+    /// Whether the log's filter admits these lines.
+    pub(crate) fn is_enabled() -> bool {
+        enabled!(Level::DEBUG)
+    }
+
+    pub(crate) fn log_input(&mut self, input: &Input, core: &Core) {
+        // These lists have the addresses of clients.
+        let is_private = matches!(
+            input,
+            Input::ConnectionsListed(_)
+                | Input::Received {
+                    message: Message::Connections(_),
+                    ..
+                }
+        );
+        if !Self::is_enabled() || is_private {
+            return;
+        }
+        trace!(?input, "input of the core");
+        match input {
+            Input::Received { from, message, .. } => self.log_message(message, "from", *from, core),
+            Input::GuardResigned { of, resignation } => {
+                debug!(
+                    vip = vip_name(core, resignation.vip),
+                    node = node_name(core, *of),
+                    "the guard of a node has resigned for its daemon"
+                );
+            }
+            Input::AddressProbed {
+                vip, competitors, ..
+            } => {
+                debug!(
+                    vip = vip_name(core, *vip),
+                    other_probers = competitors.len(),
+                    "the guard has probed the address"
+                );
+            }
+            Input::AddressAnswered { vip, mac, by_ip } => {
+                debug!(
+                    vip = vip_name(core, *vip),
+                    mac = mac_text(*mac),
+                    answers_ping = by_ip,
+                    "another machine answers for the address"
+                );
+            }
+            Input::HoldLost { vip, cause } => debug!(
+                vip = vip_name(core, *vip),
+                cause = cause.as_str(),
+                "the guard has lost the address"
+            ),
+            Input::Link { vip, state, .. } => {
+                debug!(vip = vip_name(core, *vip), ?state, "the link has changed")
+            }
+            Input::Gateway {
+                vip,
+                answers: Some(answers),
+            } => debug!(
+                vip = vip_name(core, *vip),
+                answers, "the gateway was checked"
+            ),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn log_output(&mut self, output: &Output, core: &Core) {
+        let is_private = matches!(
+            output,
+            Output::ResetClients(_)
+                | Output::Send {
+                    message: Message::Connections(_),
+                    ..
+                }
+        );
+        if !Self::is_enabled() || is_private {
+            return;
+        }
+        trace!(?output, "output of the core");
+        match output {
+            Output::Advertise(advertisement) => self.log_advertisement(advertisement, core),
+            Output::Send { to, message } => self.log_message(message, "to", *to, core),
+            Output::Order(vip, order) => self.log_order(vip_name(core, *vip), order),
+            Output::RosterChanged => self.log_roster(core),
+            _ => {}
+        }
+    }
+
+    /// Logs the changes in the order of the nodes, as `chinthe explain` shows it.
+    pub(crate) fn log_order_of_nodes(&mut self, status: &Status) {
+        for vip in &status.vips {
+            for candidate in &vip.candidates {
+                let Some(explanation) = &candidate.explanation else {
+                    continue;
+                };
+                let topic = format!("`{}` in the order of `{}`", candidate.node, vip.name);
+                let rank = format!(
+                    "place {}, faults {}, priority {}",
+                    explanation.place, explanation.faults, candidate.effective_priority
+                );
+                // The seconds of a wait count down.
+                let reason = explanation
+                    .reason
+                    .replace(|letter: char| letter.is_ascii_digit(), "");
+                if self.has_changed(&topic, &format!("{rank}{reason}")) {
+                    debug!("{topic}: {rank}: {}", explanation.reason);
+                }
+            }
+        }
+    }
+
+    /// `direction` is `from` or `to`.
+    fn log_message(&mut self, message: &Message, direction: &str, other: MemberId, core: &Core) {
+        let node = node_name(core, other);
+        let (kind, text) = match message {
+            Message::Advertisement(advertisement) => {
+                return self.log_advertisement(advertisement, core);
+            }
+            Message::Query => ("query", "an advertisement is overdue".to_owned()),
+            Message::Resignation(resignation) => {
+                let name = |id| core.roster().get(id).map_or("this node", |node| &node.name);
+                let successor = resignation.successor.map_or("none", name);
+                let vip = vip_name(core, resignation.vip);
+                (
+                    "resignation",
+                    format!("`{vip}`, term {}, successor {successor}", resignation.term),
+                )
+            }
+            Message::VoteRequest(request) => {
+                let addresses: Vec<_> = request
+                    .addresses
+                    .iter()
+                    .map(|requested| requested.address)
+                    .collect();
+                ("request for votes", format!("{addresses:?}"))
+            }
+            Message::Grant(grant) => ("votes", format!("granted for {:?}", grant.addresses)),
+            Message::Acknowledgement(_) | Message::Connections(_) => return,
+        };
+        self.log_change(&format!("{kind} {direction} `{node}`"), &text);
+    }
+
+    fn log_advertisement(&mut self, advertisement: &Advertisement, core: &Core) {
+        for vip in &advertisement.vips {
+            let Some(known) = core.vip(vip.vip) else {
+                continue;
+            };
+            let role = match (vip.state, vip.ineligibility) {
+                (VipState::Active, _) => format!("holds it in term {}", vip.term),
+                (_, Some(cause)) => format!("is not eligible ({})", cause.as_str()),
+                _ if vip.claims => "claims it".to_owned(),
+                _ => "is a backup".to_owned(),
+            };
+            let faults = vip.fitness.faults.saturating_add(vip.fitness.hidden_faults);
+            self.log_change(
+                &format!("`{}` advertises `{}`", advertisement.name, known.name()),
+                &format!(
+                    "{role}, faults {faults}, priority {}",
+                    vip.effective_priority
+                ),
+            );
+        }
+    }
+
+    fn log_order(&mut self, vip: &str, order: &VipOrder) {
+        let (subject, text) = match order {
+            VipOrder::Hold { term, .. } => ("address", format!("hold it in term {term}")),
+            VipOrder::Release { drain: true } => {
+                ("address", "release it, and keep its connections".to_owned())
+            }
+            VipOrder::Release { drain: false } => ("address", "release it".to_owned()),
+            VipOrder::Probe(target, _) => (
+                "probe",
+                format!(
+                    "send it to {}",
+                    target.mac.map_or("all machines".to_owned(), mac_text)
+                ),
+            ),
+            VipOrder::Announce { .. } => ("announcement", "send it".to_owned()),
+            VipOrder::Route { until: Some(_) } => ("route", "keep it".to_owned()),
+            VipOrder::Route { until: None } => ("route", "withdraw it".to_owned()),
+            VipOrder::SetRing(ring) => (
+                "ring",
+                format!(
+                    "the next node is {}",
+                    ring.next.map_or("none".to_owned(), mac_text)
+                ),
+            ),
+            VipOrder::SetPeer(peer) => (
+                "spread check",
+                format!("the peer is {}", peer.map_or("none".to_owned(), mac_text)),
+            ),
+            VipOrder::Reset(reset) => ("connections", format!("{reset:?}")),
+        };
+        self.log_change(
+            &format!("order to the guard for the {subject} of `{vip}`"),
+            &text,
+        );
+    }
+
+    fn log_roster(&mut self, core: &Core) {
+        let nodes = core.roster().nodes().map(|(_, node)| {
+            let state = match (node.is_dead(), node.has_stopped()) {
+                (true, _) => "is dead",
+                (false, true) => "has stopped",
+                (false, false) => "runs",
+            };
+            format!("`{}` {state}", node.name)
+        });
+        let nodes = nodes.collect::<Vec<_>>().join(", ");
+        let missing = core.roster().missing().count();
+        self.log_change(
+            "roster",
+            &format!("[{nodes}], and {missing} nodes of the file were never heard"),
+        );
+    }
+
+    fn log_change(&mut self, topic: &str, text: &str) {
+        if self.has_changed(topic, text) {
+            debug!("{topic}: {text}");
+        }
+    }
+
+    /// Stores the text of a topic, and returns whether it differs from the last one.
+    fn has_changed(&mut self, topic: &str, text: &str) -> bool {
+        let now = clock::now();
+        if now >= self.cleans_up_at {
+            self.latest.retain(|_, (_, at)| now < *at + MEMORY);
+            self.cleans_up_at = now + MEMORY;
+        }
+        let before = self.latest.insert(topic.to_owned(), (text.to_owned(), now));
+        before.is_none_or(|(before, _)| before != text)
+    }
+}
+
+fn vip_name(core: &Core, id: VipId) -> &str {
+    core.vip(id).map_or("unknown", |vip| vip.name())
+}
+
+/// The name of another node.
+fn node_name(core: &Core, id: MemberId) -> &str {
+    core.roster().get(id).map_or("unknown", |node| &node.name)
+}
+
+fn mac_text(Mac(bytes): Mac) -> String {
+    bytes.map(|byte| format!("{byte:02x}")).join(":")
+}
