@@ -14,6 +14,7 @@ use crate::support::harness::{Outcome, Test, test_fn};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_keeps_the_vip_until_it_has_lost_its_last_backend),
     test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
+    test_fn!(dead_backends_without_a_health_check_move_no_vip).long(),
     test_fn!(health_views_of_dead_members_are_ignored).long(),
     test_fn!(the_log_shows_each_step_of_a_failover_and_no_secret).long(),
 ];
@@ -233,5 +234,23 @@ fn the_log_shows_each_step_of_a_failover_and_no_secret(sandbox: Sandbox) -> Outc
     }
     let secret = std::fs::read_to_string(ha2.secret())?;
     assert!(!ha2.log_text().contains(secret.trim()));
+    Ok(())
+}
+
+fn dead_backends_without_a_health_check_move_no_vip(sandbox: Sandbox) -> Outcome {
+    let text = cluster::DEFAULT_CONFIG.with("service.0.check", toml("{ type = 'none' }"));
+    let cluster = Cluster::of(cluster::with_file(sandbox, text))?;
+    let ha1 = cluster.node("ha1")?;
+    let before = cluster::transitions(ha1)?;
+    for web in ["web1", "web2"] {
+        cluster.lab.web(web)?.stop()?;
+    }
+    let stopped = Instant::now();
+    cluster.wait_for("three seconds of failing clients", || {
+        let failures = sum(ha1, "chinthe_backend_connect_failures_total", &[]);
+        failures.is_ok_and(|count| count >= 2.0) && stopped.elapsed() > Duration::from_secs(3)
+    })?;
+    let moves = cluster::transitions(ha1)? - before;
+    assert!(moves < 1.0, "{moves} moves");
     Ok(())
 }
