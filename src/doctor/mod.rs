@@ -196,7 +196,8 @@ impl Case {
     fn new(file: &Path, mut config: Config, node: Option<&str>) -> Result<Self, Failure> {
         let defaults = find_defaults(&config);
         set_defaults(&mut config, &defaults);
-        let identity = config::identify(&config, node, &HostWithLimit)?;
+        let node = node.map(str::to_owned).or_else(|| running_name(&config));
+        let identity = config::identify(&config, node.as_deref(), &HostWithLimit)?;
         let unit = unit_of(file);
         let secret_file = match &unit {
             Some(unit) => unit
@@ -436,6 +437,16 @@ pub(crate) fn admin_servers(config: &Config) -> impl Iterator<Item = ServerAddre
         .listen
         .map(|address| ServerAddress::Tcp(address.ip().to_string(), address.port()));
     [socket, tcp].into_iter().flatten()
+}
+
+/// The name of this host's daemon, if the file has no names. It may have got it from `--node`.
+fn running_name(config: &Config) -> Option<String> {
+    if !config.cluster.nodes.is_empty() {
+        return None;
+    }
+    let socket = ServerAddress::Socket(config.admin.socket.clone()?);
+    let (_, status) = fetch_status(&socket).ok()?;
+    Some(status.node)
 }
 
 /// The status of the daemon that runs this node on this host.
