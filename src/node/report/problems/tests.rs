@@ -752,7 +752,7 @@ fn a_backend_that_got_no_client_is_not_blamed() {
         pair.messages(),
         [
             "no backend of `myweb` is usable: `web1` does not accept connections, `web2` was not tried",
-            "connections of `ha1` to `myweb/web1` fail, although it passes its health check"
+            "connections of `ha1` to `myweb/web1` fail, although no health check reports it as down"
         ]
     );
     assert_eq!(pair.first_line(), "No usable backend: `myweb`.");

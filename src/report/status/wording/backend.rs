@@ -89,7 +89,9 @@ pub(crate) fn lookup_fails(node: &str, backend: &BackendName, name: &str, reason
 
 pub(crate) fn backend_refuses(node: &str, backend: &BackendName) -> Wording {
     Wording::of_node(
-        format!("connections of `{node}` to `{backend}` fail, although it passes its health check"),
+        format!(
+            "connections of `{node}` to `{backend}` fail, although no health check reports it as down"
+        ),
         describe_unusable(Unusable::Refuses).1,
     )
 }
