@@ -2,11 +2,14 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Parser, Subcommand};
+use jiff::Timestamp;
 use strum::VariantNames;
 
+use chinthe_config::{options::NEVER, parse_duration};
 use chinthe_report::telemetry::log::Format;
 
 const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
@@ -88,7 +91,7 @@ Examples:
 Examples:
   chinthe adopt vi_1            # this node takes the VIP
   chinthe adopt vi_1 --undo     # keepalived gets it back")]
-    Adopt(super::adopt::AdoptArguments),
+    Adopt(AdoptArguments),
     /// Run a test cluster on this machine, without root
     #[command(after_help = "\
 Examples:
@@ -218,7 +221,7 @@ The command acts on all nodes. If the dead node starts again, it joins again.
 
 Examples:
   sudo chinthe forget ha3")]
-    Forget(super::forget::ForgetArguments),
+    Forget(ForgetArguments),
     /// Switch to the installed binary, without closing connections or moving VIPs
     #[command(after_help = "\
 Install the new binary in the place of the old one first. Upgrade one node after the other.
@@ -447,7 +450,7 @@ pub(super) struct EventsArguments {
     #[arg(long, short)]
     pub(super) follow: bool,
     /// Only events of the last `30m` or `1h`, or from a time such as `2026-11-22T10:00:00Z`
-    #[arg(long, value_name = "TIME", value_parser = super::events::parse_since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub(super) since: Option<jiff::Timestamp>,
     /// Print each event as a JSON object
     #[arg(long)]
@@ -594,6 +597,38 @@ pub(super) struct OverrideArguments {
 
 fn log_format() -> impl TypedValueParser<Value = Format> {
     PossibleValuesParser::new(Format::VARIANTS).try_map(|word| word.parse::<Format>())
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AdoptArguments {
+    /// Name of a VIP with the option `vrrp`
+    pub(super) vip: String,
+    /// Give the VIP back to keepalived
+    #[arg(long)]
+    pub(super) undo: bool,
+    #[command(flatten)]
+    pub(super) node: ChangeArguments,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ForgetArguments {
+    /// Name of the dead node
+    #[arg(value_name = "NODE")]
+    pub(super) name: String,
+    #[command(flatten)]
+    pub(super) node: ChangeArguments,
+}
+
+/// The value of `--since`: a time in the format of the events, or a duration before now.
+fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
+    let ago = || {
+        Timestamp::now()
+            .checked_sub(parse_duration(text, Duration::ZERO, NEVER).ok()?)
+            .ok()
+    };
+    text.parse().ok().or_else(ago).ok_or(
+        "use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`",
+    )
 }
 
 #[cfg(test)]

@@ -3,13 +3,11 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use super::admin_target;
 use super::arguments::EventsArguments;
 use super::output::{print, print_error, print_if_open};
 use super::terminal::Screen;
-use chinthe_config::{self as config, ErrorReport, options::NEVER};
+use chinthe_config::ErrorReport;
 use chinthe_report::admin::{ServerAddress, StoredEvent, fetch_events, follow_events};
 use chinthe_report::telemetry::Record;
 
@@ -55,18 +53,6 @@ fn follow(target: &ServerAddress, arguments: &EventsArguments) -> Result<(), Err
             }
         }
     }
-}
-
-/// The value of `--since`: a time in the format of the events, or a duration before now.
-pub(super) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
-    let ago = || {
-        Timestamp::now()
-            .checked_sub(config::parse_duration(text, Duration::ZERO, NEVER).ok()?)
-            .ok()
-    };
-    text.parse().ok().or_else(ago).ok_or(
-        "use a duration such as `90s`, `30m` or `48h`, or a time such as `2026-11-22T10:00:00Z`",
-    )
 }
 
 /// An event as JSON or as in the log. `None` if it is too old, or if this version can't read its

@@ -1,21 +1,10 @@
 //! `chinthe forget`: removes a dead node that the configuration doesn't name.
 
-use clap::Args;
-
 use super::admin_target;
-use super::arguments::ChangeArguments;
+use super::arguments::ForgetArguments;
 use super::output::print;
 use chinthe_config::ErrorReport;
 use chinthe_report::admin;
-
-#[derive(Debug, Args)]
-pub(super) struct ForgetArguments {
-    /// Name of the dead node
-    #[arg(value_name = "NODE")]
-    name: String,
-    #[command(flatten)]
-    node: ChangeArguments,
-}
 
 pub(super) fn run(arguments: &ForgetArguments) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(&arguments.node)?;

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::vrrp::is_running;
+use super::vrrp::{is_running, migration_hint};
 use super::{Case, Finding, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
@@ -149,14 +149,6 @@ fn judge_unheld(case: &Case, vip: &Vip, address: &str, interface: &str) -> Findi
             ),
         )
     }
-}
-
-/// What to do about keepalived while a VIP has `vrrp`.
-pub(super) fn migration_hint(vip: &Vip) -> String {
-    format!(
-        "leave keepalived running on the MASTER until `chinthe adopt {}` on another node has moved the VIP",
-        vip.name
-    )
 }
 
 /// Whether this host keeps an address for open connections, after another node has taken the VIP.

@@ -10,6 +10,7 @@ use rustix::net::netdevice::name_to_index;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 use super::{Case, Finding};
+use chinthe_config::Vip;
 use chinthe_wire::vrrp::{Advertisement, GROUP, PROTOCOL};
 
 /// Two advertisement intervals of the default, 1 s, and a little more.
@@ -21,7 +22,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
         let migrating = case.config.vips.iter().find(|vip| vip.vrrp.is_some());
         let message = "keepalived runs on this host";
         findings.push(match migrating {
-Some(vip) => Finding::note(message, super::vips::migration_hint(vip)),
+Some(vip) => Finding::note(message, migration_hint(vip)),
 None => Finding::warning(message, "if it has the same addresses, move them with `vrrp` and `chinthe adopt`, and disable it afterwards"),
 });
     }
@@ -124,4 +125,12 @@ pub(super) fn is_running(name: &str) -> bool {
     let names =
         processes.filter_map(|process| std::fs::read_to_string(process.path().join("comm")).ok());
     names.into_iter().any(|running| running.trim_end() == name)
+}
+
+/// What to do about keepalived while a VIP has `vrrp`.
+pub(super) fn migration_hint(vip: &Vip) -> String {
+    format!(
+        "leave keepalived running on the MASTER until `chinthe adopt {}` on another node has moved the VIP",
+        vip.name
+    )
 }

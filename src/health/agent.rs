@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::time::Instant;
 
 use super::conversation::Conversation;
+use super::stream::until;
 use super::{CheckFailure, connection};
 use chinthe_config::AgentCheck;
 use chinthe_core::{Advice, BackendId};
@@ -28,7 +29,7 @@ pub struct AgentReport {
 pub(super) async fn read_line(agent: &AgentCheck, address: IpAddr) -> Result<String, CheckFailure> {
     let deadline = Instant::now() + agent.interval;
     let address = SocketAddr::new(agent.address.unwrap_or(address), agent.port);
-    let stream = connection::until(deadline, connection::open(address)).await?;
+    let stream = until(deadline, connection::open(address)).await?;
     let mut conversation = Conversation::new(Box::new(stream), deadline);
     // An agent that doesn't read may have answered and closed the connection.
     let _ = conversation.send(agent.send.as_bytes()).await;

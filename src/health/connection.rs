@@ -4,30 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::Instant;
 
 use super::conversation::Conversation;
 use super::failure::of_io_error;
+use super::stream::{Stream, until};
 use super::{CheckFailure, http, tls};
 use chinthe_config::{HealthCheck, ProxyHeader};
 use chinthe_wire::proxy_header;
-
-/// A connection, encrypted or not.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-/// Fails with a timeout if `work` has not ended at `deadline`.
-pub(super) async fn until<T>(
-    deadline: Instant,
-    work: impl Future<Output = Result<T, CheckFailure>>,
-) -> Result<T, CheckFailure> {
-    timeout_at(deadline, work)
-        .await
-        .unwrap_or(Err(CheckFailure::Timeout))
-}
 
 /// Connects with SYN, SYN-ACK and RST.
 ///
@@ -169,14 +155,6 @@ pub(super) async fn open(address: SocketAddr) -> Result<TcpStream, CheckFailure>
         None | Some(CheckFailure::Closed) => refuse_own_socket(connection, address),
         Some(failure) => Err(failure),
     }
-}
-
-/// Carries out the end of a connection in the background, so that the result of the check does not
-/// wait for it.
-pub(super) fn close_later(end: impl Future<Output = ()> + Send + 'static) {
-    /// For backends that keep the connection open.
-    const LONGEST_END: Duration = Duration::from_secs(1);
-    tokio::spawn(timeout(LONGEST_END, end));
 }
 
 fn refuse_own_socket(

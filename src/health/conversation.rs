@@ -6,8 +6,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::CheckFailure;
-use super::connection::{Session, Stream, close_later, until};
 use super::failure::{of_io_error, wrong_answer};
+use super::stream::{Stream, close_later, until};
 
 /// The longest part of an answer that is compared, in bytes. The same as haproxy's buffer.
 pub(super) const LONGEST_ANSWER: usize = 16 * 1024;
@@ -42,9 +42,15 @@ impl Conversation {
     }
 
     /// Continues with TLS.
-    pub(super) async fn encrypt(&mut self, session: &Session<'_>) -> Result<(), CheckFailure> {
+    pub(super) async fn encrypt<F>(
+        &mut self,
+        handshake: impl FnOnce(Box<dyn Stream>) -> F,
+    ) -> Result<(), CheckFailure>
+    where
+        F: Future<Output = Result<Box<dyn Stream>, CheckFailure>>,
+    {
         let plain = std::mem::replace(&mut self.stream, Box::new(tokio::io::empty()));
-        self.stream = until(self.deadline, session.encrypt(plain)).await?;
+        self.stream = until(self.deadline, handshake(plain)).await?;
         Ok(())
     }
 

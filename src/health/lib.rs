@@ -29,6 +29,7 @@ mod probe;
 mod protocols;
 mod service_records;
 mod steps;
+mod stream;
 mod tls;
 mod tracked;
 pub mod trial;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::CheckFailure;
-use super::connection::{self, Session, until};
+use super::connection::{self, Session};
 use super::steps::{Outcome, Passed};
+use super::stream::until;
 use super::{datagrams, http, protocols};
 use chinthe_config::{HealthCheck, HealthCheckKind, HttpCheck, Protocol};
 

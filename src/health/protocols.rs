@@ -160,7 +160,7 @@ async fn postgres(
         if conversation.receive(|_| true).await? != b"S" {
             return Err(CheckFailure::Tls("the server does not offer it".into()));
         }
-        conversation.encrypt(session).await?;
+        conversation.encrypt(|plain| session.encrypt(plain)).await?;
     }
     let mut startup = PROTOCOL.to_be_bytes().to_vec();
     let named = database
@@ -258,7 +258,7 @@ async fn mysql(
             return Err(CheckFailure::Tls("the server does not offer it".into()));
         }
         conversation.send(&mysql_frame(number, &login)).await?;
-        conversation.encrypt(session).await?;
+        conversation.encrypt(|plain| session.encrypt(plain)).await?;
         number += 1;
     }
     // The empty text is the length of the password.

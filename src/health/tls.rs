@@ -14,8 +14,8 @@ use rustls::{ClientConfig, DigitallySignedStruct, InconsistentKeys, SignatureSch
 use tokio_rustls::TlsConnector;
 
 use super::CheckFailure;
-use super::connection::Stream;
 use super::failure::of_io_error;
+use super::stream::Stream;
 use chinthe_config::{ClientCertificate, Config, Failure, TlsOptions};
 
 /// Reads the files of all client certificates into `config`. Fails if a file is unreadable, or has

@@ -60,8 +60,8 @@ pub use namespace::Namespace;
 pub use net::Mac;
 pub use node::{Node, PrepareHost};
 pub use sandbox::{Sandbox, enter};
-pub use sessions::{SESSIONS_PORT, Sessions, Survivors};
-pub use settings::{TARGET, TARGET_IPV6};
+pub use sessions::{Sessions, Survivors};
+pub use settings::{SESSIONS_PORT, TARGET, TARGET_IPV6};
 pub use wait::holds_within;
 pub use web::Web;
 

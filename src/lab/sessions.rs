@@ -19,10 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::background;
 use super::emulation::is_emulated;
-use super::settings::{TARGET, TARGET_IPV6};
-
-/// The port of the servers, on each web server's machine.
-pub const SESSIONS_PORT: u16 = 9000;
+use super::settings::{SESSIONS_PORT, TARGET, TARGET_IPV6};
 
 const BACKLOG: i32 = 1024;
 /// The time between two numbers on up to [`FEW`] connections. With more of them, each is used less

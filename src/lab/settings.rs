@@ -5,7 +5,9 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 
 use super::machine::{INTERFACE, PREFIX, PREFIX_IPV6, ipv6};
 use super::namespace::RUN;
-use super::sessions::SESSIONS_PORT;
+
+/// The port of the servers, on each web server's machine.
+pub const SESSIONS_PORT: u16 = 9000;
 
 /// The VIP of the default configuration with the port of its service.
 pub const TARGET: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 168, 56, 69), 80);

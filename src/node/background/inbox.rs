@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::oneshot;
 
-use crate::background::reload::{Checked, Current};
+use crate::background::preparation::{Checked, Current};
 use crate::cluster::reload_messages::View;
 use crate::trial::Baseline;
 use crate::upgrade::{Requester, StartReason};

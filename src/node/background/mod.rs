@@ -6,6 +6,7 @@
 pub(super) mod admin_daemon;
 pub(super) mod cluster_reload;
 pub(super) mod inbox;
+pub(super) mod preparation;
 pub(super) mod reload;
 
 use std::io;

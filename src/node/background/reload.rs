@@ -4,52 +4,21 @@
 //! launcher.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::spawn_blocking;
 
 use crate::background::inbox::{InboxSender, Notification};
-use crate::setup::Node;
+use crate::background::preparation::{Current, Method, RunningNode};
 use crate::setup::errors::launcher_error;
-use crate::setup::listeners::{self, Listener, Opened};
-use crate::setup::validation::{Before, Running, Valid, validate};
-use crate::trial::{Baseline, Forecast, Trial, judge};
-use crate::upgrade::{Requester, StartReason, check_node_port_is_free};
-use chinthe_config::{self as config, Config, ErrorReport, Failure};
+use crate::setup::validation::Valid;
+use crate::trial::{Forecast, judge};
+use crate::upgrade::{Requester, StartReason};
+use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_report::admin::{ReloadResult, Reloaded};
-
-/// A configuration that the running node can apply.
-#[derive(Debug)]
-pub(crate) struct Checked {
-    pub(crate) valid: Valid,
-    /// What has changed, for the operator.
-    pub(crate) changed: Vec<String>,
-    pub(crate) method: Method,
-}
-
-/// How a running node applies a new configuration: in this daemon, with the listeners that were
-/// opened for it, or by starting a new daemon.
-#[derive(Debug)]
-pub(crate) enum Method {
-    InPlace(Opened),
-    /// A new daemon has to replace this one.
-    NewDaemon,
-}
-
-/// What a reload needs to know from the driver.
-#[derive(Debug)]
-pub(crate) struct RunningNode {
-    pub(crate) node: Node,
-    pub(crate) in_use: BTreeSet<Listener>,
-    pub(crate) baseline: Baseline,
-}
-
-/// The running node, or why its configuration can't change now.
-pub(crate) type Current = Result<RunningNode, ErrorReport>;
 
 /// Whether a reload runs the new and changed checks first.
 #[derive(Clone, Copy)]
@@ -240,45 +209,6 @@ impl Reloads {
     }
 }
 
-impl RunningNode {
-    fn validate(&self, files: &Files) -> Result<Valid, ErrorReport> {
-        // Keep the running identity. If the node's entry in `cluster.nodes` has changed, the
-        // reload starts a new daemon, which identifies the node again.
-        let identity = self.node.identity.clone();
-        Ok(validate(
-            files,
-            |_| Ok(identity),
-            Before::Running(&self.baseline.running),
-        )?)
-    }
-
-    fn forecast(&self, valid: &Valid) -> Result<Forecast, Failure> {
-        let trial = Trial {
-            config: &valid.node.config,
-            running: Some(&self.node.config),
-        };
-        trial.forecast(&self.baseline)
-    }
-
-    fn prepare(
-        &self,
-        valid: Valid,
-        launcher: &Launcher,
-        is_trial: bool,
-    ) -> Result<Checked, ErrorReport> {
-        let running = &self.baseline.running;
-        running.check_voters(&valid.node.config)?;
-        Ok(prepare(
-            &self.node.config,
-            &self.in_use,
-            running,
-            valid,
-            launcher,
-            is_trial,
-        )?)
-    }
-}
-
 /// Returns the validated files with the warnings about them, and logs these.
 fn try_for_reload(
     files: &Files,
@@ -326,122 +256,4 @@ fn with_warnings(
 pub(crate) fn no_answer() -> ErrorReport {
     let hint = "`chinthe status` shows the configuration of each node";
     Failure::new("the daemon is stopping or overloaded", hint).into()
-}
-
-/// Decides whether a reload needs a new daemon. If not, opens the listeners that are not `in_use`
-/// yet. With `is_trial` the new listeners accept no clients.
-fn prepare(
-    current: &Config,
-    in_use: &BTreeSet<Listener>,
-    running: &Running,
-    valid: Valid,
-    launcher: &Launcher,
-    is_trial: bool,
-) -> Result<Checked, Failure> {
-    let Node {
-        config, identity, ..
-    } = &valid.node;
-    let difference = config::difference(current, config, identity);
-    if !difference.needs_restart.is_empty() {
-        let options = difference
-            .needs_restart
-            .iter()
-            .map(|option| option.replace('`', ""));
-        let changed = options.chain(difference.changed).collect();
-        return Ok(Checked {
-            valid,
-            changed,
-            method: Method::NewDaemon,
-        });
-    }
-    check_node_port_is_free(&current.admin, &config.admin, identity.address)?;
-    let configured: BTreeSet<Listener> = listeners::configured(config).collect();
-    let new = configured
-        .difference(in_use)
-        .filter(|new| !(is_trial && running.loses_datagrams_to(**new)));
-    // Whether a listener that the reload closes has a successor on the same port, for example
-    // because a service now listens at one address instead of all.
-    let keeps_port = |closed: &Listener| {
-        configured
-            .iter()
-            .any(|other| other.address.port() == closed.address.port())
-    };
-    let method = match new
-        .map(|new| Ok((*new, new.open(&config.proxy, launcher, !is_trial)?)))
-        .collect::<Result<_, Failure>>()
-    {
-        // The old listener still occupies the port, and only sockets of the same user can share a
-        // port. A new daemon can open the successor, because it does so before it changes its user,
-        // as this daemon did for the old listener.
-        Err(_) if in_use.difference(&configured).any(keeps_port) => Method::NewDaemon,
-        opened => Method::InPlace(opened?),
-    };
-    Ok(Checked {
-        valid,
-        changed: difference.changed,
-        method,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::setup::example;
-    use chinthe_config::Identity;
-
-    fn check(current: &Config, config: Config, identity: Identity) -> Result<Checked, Failure> {
-        let in_use = listeners::configured(current).collect();
-        let valid = Valid {
-            node: Node {
-                config: config.into(),
-                identity,
-                digest: String::new(),
-            },
-            digest: [0; 32],
-            files: [0; 32],
-            lints: Vec::new(),
-            secrets: Vec::new(),
-            token: None,
-            certificate: None,
-            interfaces: Vec::new(),
-        };
-        prepare(
-            current,
-            &in_use,
-            &Running::default(),
-            valid,
-            &Launcher::missing(),
-            false,
-        )
-    }
-
-    #[test]
-    fn a_reload_that_closes_a_listener_opens_none() {
-        let two_listeners =
-            config::example().replace("[\"0.0.0.0:80\"]", "[\"0.0.0.0:80\", \"0.0.0.0:81\"]");
-        let (before, identity, _) = example::started(&two_listeners);
-        let (after, ..) = example::started(&config::example());
-        let Ok(Checked {
-            method: Method::InPlace(opened),
-            ..
-        }) = check(&before, after, identity)
-        else {
-            panic!("it is not applied in place")
-        };
-        assert!(opened.is_empty());
-    }
-
-    #[test]
-    fn another_name_of_the_cluster_needs_a_new_daemon() {
-        let (before, identity, _) = example::started(&config::example());
-        let (after, ..) = example::started(&config::example().replacen(
-            "name = \"myweb\"",
-            "name = \"other\"",
-            1,
-        ));
-        let checked = check(&before, after, identity);
-        assert!(
-            matches!(checked, Ok(Checked { method: Method::NewDaemon, changed, .. }) if changed == ["cluster.name"])
-        );
-    }
 }

@@ -28,7 +28,7 @@ use self::health::Health;
 use self::network::Network;
 use self::upgrade::Inheritance;
 use crate::background::inbox::{DriverInbox, Notification};
-use crate::background::reload::{Checked, Method, RunningNode};
+use crate::background::preparation::{Checked, Method, RunningNode};
 use crate::cluster::adoption::Adoption;
 use crate::cluster::roster;
 use crate::guard_supervisor::GuardSupervisor;

@@ -22,8 +22,8 @@ use chitchat::{
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep_until};
 
+use super::context::Context;
 use super::directory::{Directory, LEFT, MAX_MEMBERS, STATE};
-use super::supervisor::Context;
 use super::transport::{SealedTransport, lock};
 use super::view::{self, Namesake, OwnValues, View};
 use super::{Dropped, Report};

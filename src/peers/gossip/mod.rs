@@ -22,6 +22,7 @@
 //!   round.
 
 mod codec;
+mod context;
 mod directory;
 mod instance;
 mod supervisor;
@@ -44,8 +45,9 @@ use chinthe_wire::seal::{Channel, Reject};
 pub use self::codec::fuzz;
 pub use self::directory::{Directory, Entry, MAX_VALUE_LENGTH, STATE};
 
+use self::context::Context;
 use self::directory::{is_valid_key, is_valid_value};
-use self::supervisor::{Context, WallClock};
+use self::supervisor::WallClock;
 use self::transport::{Datagram, SealedChannel, lock};
 
 /// The name of the gossip thread.

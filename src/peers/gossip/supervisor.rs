@@ -2,17 +2,16 @@
 //! pause.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::directory::{Directory, MAX_GENERATION};
+use super::Report;
+use super::context::Context;
+use super::directory::MAX_GENERATION;
 use super::instance::{self, Failure, InstanceExit};
-use super::transport::{SealedChannel, lock};
-use super::{Report, Reporter, Shared};
-use crate::identity::Identity;
 
 /// Returns the time in milliseconds since the epoch.
 pub(super) type WallClock = Box<dyn Fn() -> u64 + Send + Sync>;
@@ -22,15 +21,6 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// After an instance that ran this long, the pause is the first one again.
 const LONG_RUN: Duration = Duration::from_secs(60);
-
-/// What each instance of chitchat gets from the ones before it.
-pub(super) struct Context {
-    pub(super) identity: Identity,
-    pub(super) channel: Arc<SealedChannel>,
-    pub(super) report: Reporter,
-    pub(super) shared: Arc<Shared>,
-    pub(super) directory: Mutex<Directory>,
-}
 
 /// Runs until the node leaves or the handle is dropped.
 pub(super) async fn run(
@@ -82,20 +72,5 @@ pub(super) async fn run(
             () = tokio::time::sleep(pause) => {}
         }
         pause = (pause * 2).min(LONGEST_PAUSE);
-    }
-}
-
-impl Context {
-    /// The directory of the last report.
-    pub(super) fn directory(&self) -> Directory {
-        lock(&self.directory).clone()
-    }
-
-    /// Stores a directory, and reports it if it has changed.
-    pub(super) fn update_directory(&self, directory: Directory) {
-        if *lock(&self.directory) != directory {
-            lock(&self.directory).clone_from(&directory);
-            (self.report)(Report::Directory(directory));
-        }
     }
 }

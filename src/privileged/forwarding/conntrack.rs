@@ -17,9 +17,17 @@ use crate::netlink::{
 use chinthe_config::Transport;
 
 use super::protocol::{Connection, Key};
-use super::replica::KernelChange;
 use super::settings::conntrack_setting;
-use super::table::{CLIENT_ENDED, ENDED};
+
+/// The bit of the conntrack mark that the rules set when the client has sent a FIN. It is a high
+/// bit because other software may use the lower ones.
+pub(super) const CLIENT_ENDED: u32 = 1 << 29;
+
+/// The bit of the conntrack mark that the rules set when the backend has sent a FIN.
+pub(super) const BACKEND_ENDED: u32 = 1 << 30;
+
+/// Both bits of the conntrack mark: the connection has ended in both directions.
+pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
 /// The ctnetlink message types, with `NFNL_SUBSYS_CTNETLINK` in the upper byte.
 const IPCTNL_MSG_CT_NEW: u16 = 0x100;
@@ -524,6 +532,34 @@ impl ConntrackEntry {
             is_liberal: false,
             has_client_ended: false,
             time_left: Some(LIFETIME),
+        }
+    }
+}
+
+/// A change of one conntrack entry in this node's kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KernelChange {
+    /// Add the entry of this connection, in place of any other with the same key.
+    Add(Connection),
+    /// Accept any sequence number, and restart the entry's timeout.
+    AcceptAnySequence(Key),
+    /// Restart the entry's timeout.
+    Renew(Key),
+    /// Give the entry the timeout of a closed connection.
+    Expire(Key),
+    /// Remove the entry.
+    Remove(Key),
+}
+
+impl KernelChange {
+    /// The key of the conntrack entry that changes.
+    pub(super) fn key(&self) -> Key {
+        match self {
+            Self::Add(connection) => connection.key(),
+            Self::AcceptAnySequence(key)
+            | Self::Renew(key)
+            | Self::Expire(key)
+            | Self::Remove(key) => *key,
         }
     }
 }

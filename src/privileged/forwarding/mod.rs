@@ -57,9 +57,10 @@ pub use self::protocol::{
 };
 
 // These types are public only for the simulator.
+pub use self::conntrack::KernelChange;
 pub use self::conntrack::{Entry, EntryState};
 pub use self::protocol::{Connection, ConnectionChange, Key, Message};
-pub use self::replica::{KernelChange, Replica};
+pub use self::replica::Replica;
 
 /// Runs the forwarder process: `chinthe forwarder`, which only the launcher starts.
 pub fn main() -> ExitCode {

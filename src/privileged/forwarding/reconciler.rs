@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 
 use crate::launcher::scope::Scope;
 
-use super::conntrack::{ConntrackEntry, Entry, EntryState};
+use super::conntrack::{ConntrackEntry, Entry, EntryState, KernelChange};
 use super::expected::Repair;
 use super::limits;
 use super::protocol::{Connection, ConnectionChange, DesiredState, Message};
-use super::replica::{KernelChange, RESYNC_DELAY, Replica};
+use super::replica::{RESYNC_DELAY, Replica};
 
 /// The shortest and the longest interval of the periodic comparison with a conntrack dump. It has
 /// to stay below the 60 s for which the kernel keeps a half-closed entry.

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use super::conntrack::{ConntrackEntry, Entry, EntryState};
+use super::conntrack::{ConntrackEntry, Entry, EntryState, KernelChange};
 use super::protocol::{Connection, ConnectionChange, Count, Key, Message};
 use super::stream::{Incoming, Outgoing};
 use chinthe_core::Transfers;
@@ -42,34 +42,6 @@ const RELEASE_TIME: Duration = Duration::from_secs(5);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(300);
 /// How much two dumps may differ about the time at which an idle entry expires.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(5);
-
-/// A change of one conntrack entry in this node's kernel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KernelChange {
-    /// Add the entry of this connection, in place of any other with the same key.
-    Add(Connection),
-    /// Accept any sequence number, and restart the entry's timeout.
-    AcceptAnySequence(Key),
-    /// Restart the entry's timeout.
-    Renew(Key),
-    /// Give the entry the timeout of a closed connection.
-    Expire(Key),
-    /// Remove the entry.
-    Remove(Key),
-}
-
-impl KernelChange {
-    /// The key of the conntrack entry that changes.
-    pub(super) fn key(&self) -> Key {
-        match self {
-            Self::Add(connection) => connection.key(),
-            Self::AcceptAnySequence(key)
-            | Self::Renew(key)
-            | Self::Expire(key)
-            | Self::Remove(key) => *key,
-        }
-    }
-}
 
 /// This node's table of all forwarded connections in the cluster, and the replication streams from
 /// and to its peers.

@@ -55,19 +55,11 @@ use crate::netlink::rule::{Ct, FIRST_SOURCE_PORT, Header, Meta, Rule, interface_
 use crate::netlink::{Attributes, Version, address_and_port, octets, read_address_and_port};
 use chinthe_wire::path_check;
 
-use super::conntrack::IPS_ASSURED;
+use super::conntrack::{BACKEND_ENDED, CLIENT_ENDED, ENDED, IPS_ASSURED};
 use super::protocol::Frontend;
 
 /// The family `inet` lets one table handle both IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
-
-/// The bit of the conntrack mark that the rules set when the client has sent a FIN. It is a high
-/// bit because other software may use the lower ones.
-pub(super) const CLIENT_ENDED: u32 = 1 << 29;
-/// The bit of the conntrack mark that the rules set when the backend has sent a FIN.
-const BACKEND_ENDED: u32 = 1 << 30;
-/// Both bits of the conntrack mark: the connection has ended in both directions.
-pub(super) const ENDED: u32 = CLIENT_ENDED | BACKEND_ENDED;
 
 /// The bits of the conntrack mark for a path check of this node's own address. With [`ENDED`] it is
 /// never counted or replicated.

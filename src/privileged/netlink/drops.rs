@@ -2,32 +2,12 @@
 
 use std::io;
 
-use rustix::net::netlink::NETFILTER;
-
+use super::chains::{Chain, chains};
 use super::forward_rules::drops;
-use super::nf_tables::{OUTPUT, PREROUTING, dump_chains, dump_rules};
-use super::rule::NF_DROP;
-use super::uapi::*;
-use super::{attributes, number, open_socket, request_first};
 
-/// The kernel's numbers for the nftables families `inet`, `ip` and `ip6`.
-const FAMILIES: [u8; 3] = [1, 2, 10];
-/// How many chains, and rules per chain, are read. Kubernetes has tens of thousands, and the guard
-/// must not be busy with them for long.
-const MAX_CHAINS: usize = 2000;
-pub(super) const MAX_RULES: usize = 200;
 /// The maximum number of chain names to report, because a problem in the status has room for only a
 /// few.
 const MAX_NAMES: usize = 4;
-
-/// A base chain of the type `filter` for IP packets.
-pub(super) struct Chain {
-    pub(super) family: u8,
-    pub(super) table: String,
-    pub(super) name: String,
-    pub(super) hook: u32,
-    pub(super) drops_by_default: bool,
-}
 
 /// The names of the first few base chains of other programs that drop or reject packets, by their
 /// policy or by one of their own rules.
@@ -36,66 +16,10 @@ pub(crate) fn dropping() -> io::Result<Vec<String>> {
         .into_iter()
         .filter(|chain| !chain.table.starts_with("chinthe"));
     let dropping =
-        chains.filter(|chain| chain.drops_by_default || chain.has_dropping_rule().unwrap_or(false));
+        chains.filter(|chain| chain.drops_by_default || has_dropping_rule(chain).unwrap_or(false));
     Ok(dropping.take(MAX_NAMES).map(|chain| chain.text()).collect())
 }
 
-/// The base chains of this type: `filter` or `nat`.
-pub(super) fn chains(kind: &str) -> io::Result<Vec<Chain>> {
-    let reply = request_first(
-        &open_socket(Some(NETFILTER), 0)?,
-        &dump_chains(),
-        MAX_CHAINS,
-    )?;
-    Ok(reply
-        .accepted()?
-        .iter()
-        .filter_map(|chain| Chain::read(chain, kind))
-        .collect())
-}
-
-impl Chain {
-    fn read(message: &[u8], kind: &str) -> Option<Self> {
-        let (&[family, ..], chain) = message.split_first_chunk::<4>()?;
-        let hook = number(
-            attributes(chain, NFTA_CHAIN_HOOK).next()?,
-            NFTA_HOOK_HOOKNUM,
-        )?;
-        let is_wanted = FAMILIES.contains(&family)
-            && (PREROUTING..=OUTPUT).contains(&hook)
-            && text(chain, NFTA_CHAIN_TYPE)? == kind;
-        let table = text(chain, NFTA_TABLE_NAME)?;
-        let name = text(chain, NFTA_CHAIN_NAME)?;
-        let drops_by_default = number(chain, NFTA_CHAIN_POLICY)? == NF_DROP;
-        is_wanted.then_some(Self {
-            family,
-            table,
-            name,
-            hook,
-            drops_by_default,
-        })
-    }
-
-    fn text(&self) -> String {
-        format!("`{} {}`", self.table, self.name)
-    }
-
-    /// The first `MAX_RULES` rules of the chain `name`, which is this chain or another one in its
-    /// table.
-    pub(super) fn rules_of(&self, name: &str) -> io::Result<Vec<Vec<u8>>> {
-        let dump = dump_rules(self.family, &self.table, name);
-        request_first(&open_socket(Some(NETFILTER), 0)?, &dump, MAX_RULES)?.accepted()
-    }
-
-    fn has_dropping_rule(&self) -> io::Result<bool> {
-        Ok(self.rules_of(&self.name)?.iter().any(|rule| drops(rule)))
-    }
-}
-
-pub(super) fn text(bytes: &[u8], kind: u16) -> Option<String> {
-    Some(
-        String::from_utf8_lossy(attributes(bytes, kind).next()?)
-            .trim_end_matches('\0')
-            .to_owned(),
-    )
+fn has_dropping_rule(chain: &Chain) -> io::Result<bool> {
+    Ok(chain.rules_of(&chain.name)?.iter().any(|rule| drops(rule)))
 }

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::drops::{Chain, MAX_RULES, chains, text};
+use super::chains::{Chain, MAX_RULES, chains, text};
 use super::nf_tables::{FORWARD, PREROUTING};
 use super::uapi::*;
 use super::{attributes, number};

@@ -6,6 +6,7 @@
 //! ```
 
 mod attributes;
+mod chains;
 pub(crate) mod comparison;
 pub(crate) mod drops;
 pub(crate) mod forward_rules;

@@ -21,7 +21,7 @@ use rustix::net::netlink::NETFILTER;
 use strum::VariantArray;
 
 use super::attributes::{Attributes, NETFILTER_HEADER, attributes, message};
-use super::rule::{Rule, jump_to, value};
+use super::rule::{ANONYMOUS_MAP, AnonymousMap, Rule, jump_to, value};
 use super::uapi::*;
 use super::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, Version, messages, octets, open_socket,
@@ -51,8 +51,6 @@ const NFT_SET_MAP: u32 = 0x8;
 const NFT_SET_TIMEOUT: u32 = 0x10;
 /// The flag of a set to which rules add elements.
 const NFT_SET_EVAL: u32 = 0x20;
-/// The name template for an anonymous map. The kernel fills in a number.
-pub(super) const ANONYMOUS_MAP: &str = "__map%d";
 
 /// The numbers that nft(8) uses for the types of elements. It needs them to show the sets.
 const TYPE_INTEGER: u32 = 4;
@@ -174,10 +172,6 @@ pub(crate) enum Key {
     /// An address of the IP header, by its type and length.
     Address(u32, u32),
 }
-
-/// A map that the next rule of its batch uses. The kernel removes it with that rule.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct AnonymousMap(pub(super) u32);
 
 /// The type of an `nf_tables` message that changes something. The values are the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,10 +4,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::nf_tables::{ANONYMOUS_MAP, AnonymousMap};
 use super::uapi::*;
 use super::{Attributes, Version, octets};
 use chinthe_config::ServedPorts;
+
+/// The name template for an anonymous map. The kernel fills in a number.
+pub(super) const ANONYMOUS_MAP: &str = "__map%d";
+
+/// A map that the next rule of its batch uses. The kernel removes it with that rule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AnonymousMap(pub(super) u32);
 
 /// The packet header from which an offset counts. The values are the kernel's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
