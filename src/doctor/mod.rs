@@ -2,20 +2,20 @@
 //!
 //! | module | judges |
 //! |---|---|
-//! | `files` | the configuration, the secret, the token, an older installation |
-//! | `access` | whether the node's user can use files and commands, with the restrictions of the systemd `unit` |
-//! | `interfaces` | this node's address, the interfaces and subnets of the VIPs |
-//! | `ports` | the ports of services, admin server and cluster |
+//! | `host/files` | the configuration, the secret, the token, an older installation |
+//! | `host/access` | whether the node's user can use files and commands, with the restrictions of the systemd `unit` |
+//! | `host/interfaces` | this node's address, the interfaces and subnets of the VIPs |
+//! | `host/ports` | the ports of services, admin server and cluster |
 //! | `firewall` | whether the host's `ruleset` admits each `packet` to these ports |
-//! | `names` | whether the names of the seeds resolve |
-//! | `peers` | each other node: whether it runs, and whether datagrams pass in both directions |
-//! | `beacons` | whether the multicast advertisements of a holder arrive |
-//! | `vips` | whether each VIP is free, or held by the right machine |
-//! | `vrrp` | VRRP routers such as keepalived that use the same addresses |
-//! | `backends` | the results of all health checks and of `[[check]]` |
-//! | `kernel` | the kernel's features, the fence, sysctls, limits, permissions and the clock |
-//! | `forwarding` | whether the kernel and the firewall forward connections, and for which `sources`, by its `ruleset` |
-//! | `daemon` | what a running daemon reports |
+//! | `cluster/names` | whether the names of the seeds resolve |
+//! | `cluster/peers` | each other node: whether it runs, and whether datagrams pass in both directions |
+//! | `cluster/beacons` | whether the multicast advertisements of a holder arrive |
+//! | `cluster/vips` | whether each VIP is free, or held by the right machine |
+//! | `cluster/vrrp` | VRRP routers such as keepalived that use the same addresses |
+//! | `cluster/backends` | the results of all health checks and of `[[check]]` |
+//! | `host/kernel` | the kernel's features, the fence, sysctls, limits, permissions and the clock |
+//! | `firewall/forwarding` | whether the kernel and the firewall forward connections, and for which `sources`, by its `ruleset` |
+//! | `cluster/daemon` | what a running daemon reports |
 //!
 //! `admission` follows a packet through the ruleset, for all questions about the firewall.
 //!
@@ -23,25 +23,9 @@
 //! network run at the same time, after `peers`, whose answers show which node holds a VIP. `ports` and
 //! `backends` show the results of the node's own [`trial`].
 
-mod access;
-mod admission;
-mod backends;
-mod beacons;
-mod daemon;
-mod files;
+mod cluster;
 mod firewall;
-mod forwarding;
-mod interfaces;
-mod kernel;
-mod names;
-mod packet;
-mod peers;
-mod ports;
-mod ruleset;
-mod sources;
-mod unit;
-mod vips;
-mod vrrp;
+mod host;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -58,10 +42,13 @@ use chinthe_privileged::launcher::privileges::User;
 use chinthe_report::admin::{ServerAddress, fetch_baseline, fetch_status};
 use chinthe_report::status::{Problem, ProblemText, Status};
 
-use self::names::HostWithLimit;
-use self::peers::Peer;
-use self::ruleset::Ruleset;
-use self::unit::Unit;
+use self::cluster::names::HostWithLimit;
+use self::cluster::peers::Peer;
+use self::cluster::{backends, beacons, daemon, names, peers, vips, vrrp};
+use self::firewall::forwarding;
+use self::firewall::ruleset::Ruleset;
+use self::host::unit::Unit;
+use self::host::{access, files, interfaces, kernel, ports};
 
 /// How serious a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]

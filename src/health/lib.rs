@@ -12,26 +12,15 @@
 //! A task runs its check, reports the result and waits for `interval`. The core decides by `rise`
 //! and `fall` what the results mean.
 
-mod agent;
-mod backends;
-mod closed_ports;
+// Each module imports only from those before it.
+mod transport;
+
+mod probes;
+
 mod commands;
-mod connection;
-mod conversation;
-mod datagrams;
-mod failure;
-mod http;
-mod names;
-mod notify;
-mod output;
-mod paths;
-mod probe;
-mod protocols;
-mod service_records;
-mod steps;
-mod stream;
-mod tls;
-mod tracked;
+
+mod tasks;
+
 pub mod trial;
 
 use std::collections::BTreeMap;
@@ -39,69 +28,25 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Instant;
 
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::task::AbortHandle;
 
-pub use self::agent::AgentReport;
-pub use self::backends::HealthCheckResult;
 pub use self::commands::{is_script, writable_file};
-pub use self::names::LookupResult;
-pub use self::notify::{Commands, NotifyFailure, StateChange};
-pub use self::paths::{PathCheck, PathOutcome, PathSource};
-pub use self::protocols::fuzz;
-pub use self::service_records::look_up_blocking;
-pub use self::tls::read_client_certificates;
+pub use self::probes::agent::AgentReport;
+pub use self::probes::protocols::fuzz;
+pub use self::tasks::HealthReport;
+pub use self::tasks::backends::HealthCheckResult;
+pub use self::tasks::names::LookupResult;
+pub use self::tasks::notify::{Commands, NotifyFailure, StateChange};
+pub use self::tasks::paths::{PathCheck, PathOutcome, PathSource};
+pub use self::tasks::service_records::look_up_blocking;
+pub use self::transport::tls::read_client_certificates;
 
-use self::backends::{BackendCheck, CheckedBackend, Down};
+use self::tasks::backends::{BackendCheck, CheckedBackend, Down};
+use self::tasks::{Reporter, Task, backends, notify, paths, tracked};
 use chinthe_config::{Check, Service};
-use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure};
-
-/// The result of one check or lookup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HealthReport {
-    /// A health check of a backend's address has ended.
-    Backend(HealthCheckResult),
-    /// A lookup of a backend's name has ended.
-    Lookup(LookupResult),
-    /// The agent of a backend has answered.
-    Agent(AgentReport),
-    /// A `[[check]]` has run.
-    Command {
-        /// The check.
-        check: CheckId,
-        /// Success, or the reason of the failure.
-        outcome: Result<(), CommandFailure>,
-        /// When the run began.
-        began_at: Instant,
-        /// [`HealthChecks::run_now`] has caused the run.
-        is_extra: bool,
-    },
-    /// The file of a `[[check]]` is empty, as it is while a job runs that writes it with `>`.
-    EmptyFile {
-        /// The check.
-        check: CheckId,
-    },
-    /// The commands of `notify` have ended.
-    Notified {
-        /// The transition that the commands ran for.
-        change: Arc<StateChange>,
-        /// Which commands have failed, and why.
-        failure: Option<NotifyFailure>,
-    },
-    /// A path check has its first outcome, or another one.
-    Path {
-        /// The check's number in [`HealthChecks::check_paths`].
-        number: u64,
-        /// Whether the address has answered.
-        outcome: PathOutcome,
-    },
-}
-
-/// Receives the reports on the health thread, so it must not block.
-pub(crate) type Reporter = Arc<dyn Fn(HealthReport) + Send + Sync>;
+use chinthe_core::{BackendId, CheckId};
 
 /// Controls the health thread. Dropping it stops all checks and kills their commands, after a short
 /// wait for those of `notify`.
@@ -285,21 +230,6 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     }
     drop((backends, commands, paths));
     notifier.finish().await;
-}
-
-/// A task that is aborted when this is dropped.
-struct Task(AbortHandle);
-
-impl Task {
-    fn spawn(work: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(tokio::spawn(work).abort_handle())
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 #[cfg(test)]

@@ -7,9 +7,11 @@ use socket2::{Domain, Socket, Type};
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
 
-use super::backends::MIN_INTERVAL;
 use super::*;
+use crate::tasks::backends::MIN_INTERVAL;
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Protocol};
+
+use chinthe_core::CheckFailure;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const MILLISECOND: Duration = Duration::from_millis(1);

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::agent::{self, Agent};
-use super::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
-use super::steps::Passed;
-use super::{names, tracked};
+use crate::probes::agent::{self, Agent};
+use crate::probes::steps::Passed;
+use crate::tasks::backends::{self, CheckedBackend, GROUP_DISTANCE, GROUP_SIZE};
+use crate::tasks::{names, tracked};
 use chinthe_config::{Check, HealthCheckKind, Service};
 use chinthe_core::{BackendId, CheckFailure, CheckId, CommandFailure, LastLines};
 

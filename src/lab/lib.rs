@@ -19,106 +19,30 @@
     reason = "the lab is a command, and no node runs its code"
 )]
 
-mod arp;
-mod arp_monitor;
-mod background;
-mod client;
+// Each module imports only from those before it.
+mod error;
+
+mod system;
+
+mod network;
+
 mod cluster;
+
 mod command;
-mod demo;
-mod discovery;
-mod emulation;
-mod http;
-mod logs;
-mod machine;
-mod namespace;
-mod net;
-mod node;
-mod port_forward;
-mod preflight;
-mod processes;
-mod runner;
-mod sandbox;
-mod script;
-mod sessions;
-mod settings;
-mod signals;
-mod wait;
-mod web;
 
-use std::io;
-use std::time::Duration;
-
-pub use arp_monitor::{ArpMonitor, DoubleAnswer, Span};
-pub use client::{Client, ClientPlan, Exchange, ExchangeFailure, Tally};
-pub use cluster::{Builder, ConfigSource, Lab, MOST_BACKENDS, MOST_NODES};
+pub use cluster::client::{Client, ClientPlan, Exchange, ExchangeFailure, Tally};
+pub use cluster::node::{Node, PrepareHost};
+pub use cluster::sandbox::{Sandbox, enter};
+pub use cluster::sessions::{Sessions, Survivors};
+pub use cluster::settings::{SESSIONS_PORT, TARGET, TARGET_IPV6};
+pub use cluster::web::Web;
+pub use cluster::{Builder, ConfigSource, Lab};
 pub use command::{Options, run};
-pub use emulation::is_emulated;
-pub use logs::show_logs;
-pub use machine::{INTERFACE, Machine};
-pub use namespace::Namespace;
-pub use net::Mac;
-pub use node::{Node, PrepareHost};
-pub use sandbox::{Sandbox, enter};
-pub use sessions::{Sessions, Survivors};
-pub use settings::{SESSIONS_PORT, TARGET, TARGET_IPV6};
-pub use wait::holds_within;
-pub use web::Web;
-
-/// An error in a lab.
-#[derive(Debug, thiserror::Error)]
-pub enum LabError {
-    /// The process has several threads. Only a process with one thread can change its user
-    /// namespace.
-    #[error("the lab has to start before the program's first thread")]
-    Threads,
-    /// More machines than the network has addresses for.
-    #[error(
-        "{nodes} nodes and {backends} backends are too many: the network has addresses for {MOST_NODES} and {MOST_BACKENDS}"
-    )]
-    TooMany {
-        /// The requested nodes.
-        nodes: usize,
-        /// The requested backends.
-        backends: usize,
-    },
-    /// A system call failed, or the kernel refused a change of the network.
-    #[error("{doing}: {source}")]
-    System {
-        /// The attempted action.
-        doing: String,
-        /// The kernel's error.
-        source: io::Error,
-    },
-    /// The daemon already runs.
-    #[error("{node} already runs")]
-    Running {
-        /// The daemon's node.
-        node: String,
-    },
-    /// The daemon didn't answer, or answered with an error.
-    #[error("{node}: {problem}")]
-    Answer {
-        /// The daemon's node.
-        node: String,
-        /// What was wrong.
-        problem: String,
-    },
-    /// Any other error, as its message.
-    #[error("{0}")]
-    Other(String),
-}
-
-impl LabError {
-    /// Converts the error of a system call, for `map_err`.
-    fn system(doing: &str) -> impl Fn(io::Error) -> Self + Copy {
-        move |source| Self::System {
-            doing: doing.into(),
-            source,
-        }
-    }
-
-    fn timed_out(what: &str, after: Duration) -> Self {
-        Self::Other(format!("waited {after:?} for {what}"))
-    }
-}
+pub use error::{LabError, MOST_BACKENDS, MOST_NODES};
+pub use network::arp_monitor::{ArpMonitor, DoubleAnswer, Span};
+pub use network::machine::{INTERFACE, Machine};
+pub use network::net::Mac;
+pub use system::emulation::is_emulated;
+pub use system::logs::show_logs;
+pub use system::namespace::Namespace;
+pub use system::wait::holds_within;

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 
-use crate::doctor::admission::{Obstacle, Walk};
-use crate::doctor::packet::{Protocol, Step};
-use crate::doctor::ruleset::{Ruleset, Verdict, run};
+use super::admission::{Obstacle, Walk};
+use super::packet::{Protocol, Step};
+use super::ruleset::{Ruleset, Verdict, run};
 
 /// A protocol by its name in nftables, and consecutive ports.
 type Ports = (&'static str, RangeInclusive<u16>);

@@ -13,9 +13,9 @@ use std::time::Duration;
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use socket2::{Domain, SockRef, Socket, Type};
 
+use super::packet::Protocol;
+use super::ruleset::run;
 use super::*;
-use crate::doctor::packet::Protocol;
-use crate::doctor::ruleset::run;
 
 /// Conditions for nftables and for iptables. `IP`, `HOST`, `CLIENT`, `OTHER` and `NET` depend on
 /// the IP version.

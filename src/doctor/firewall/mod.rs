@@ -4,18 +4,23 @@
 //! [`Ruleset`], whichever program has written it. Only yes is `ok`; no is an error, and unknown a
 //! note. The path checks of a running cluster find the remaining faults.
 
+pub(super) mod admission;
 mod commands;
+pub(super) mod forwarding;
 #[cfg(test)]
 mod kernel_tests;
+pub(super) mod packet;
+pub(super) mod ruleset;
+pub(super) mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use self::admission::{Obstacle, drops_all, obstacles};
 use self::commands::{FrontEnds, Tool, list_ports};
-use super::admission::{Obstacle, drops_all, obstacles};
-use super::packet::{Answer, Packet, Source};
-use super::ruleset::Ruleset;
-use super::{Case, Finding, Level, commands_hint};
+use self::packet::{Answer, Packet, Source};
+use self::ruleset::Ruleset;
+use crate::doctor::{Case, Finding, Level, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::paths::addresses_at;
 use chinthe_report::status::Status;

@@ -1,0 +1,8 @@
+//! The checks that need only this host.
+
+pub(super) mod access;
+pub(super) mod files;
+pub(super) mod interfaces;
+pub(super) mod kernel;
+pub(super) mod ports;
+pub(super) mod unit;

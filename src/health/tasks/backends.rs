@@ -1,0 +1,416 @@
+//! Health checks of the backends: a task for each address of a backend connects to it again and
+//! again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::net::TcpSocket;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::closed_ports::ClosedPorts;
+use super::names::{Addresses, Known};
+use super::{HealthReport, Reporter, Task};
+use crate::commands;
+use crate::probes::agent::{self, Agent, AgentReport};
+use crate::probes::probe::Probe;
+use crate::probes::steps::Passed;
+use crate::transport::failure::of_io_error;
+use chinthe_config::{Endpoint, Family, HealthCheck, HealthCheckKind, Service};
+use chinthe_core::{Advice, BackendId, CheckFailure, CommandFailure};
+
+/// The shortest time between two requested checks of an address, however often the driver requests
+/// one.
+pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// Checks begin in groups. The thread wakes once for a group, and has few sockets open at a time.
+pub(crate) const GROUP_SIZE: usize = 100;
+/// The time between the first checks of two groups: 5,000 backends take a second. Later checks keep
+/// the distance.
+pub(crate) const GROUP_DISTANCE: Duration = Duration::from_millis(20);
+/// Checks begin at multiples of this part of their interval, so that a group stays together.
+const STEPS_PER_INTERVAL: u32 = 100;
+
+/// A backend with the settings of its health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CheckedBackend {
+    pub(crate) id: BackendId,
+    /// The names of the service and of the backend.
+    pub(crate) name: [String; 2],
+    pub(crate) endpoint: Endpoint,
+    pub(crate) family: Family,
+    pub(crate) check: HealthCheck,
+    /// The backend's weight, if its agent's share is rounded. Otherwise a new weight doesn't
+    /// restart the checks.
+    pub(crate) strict_weight: Option<u16>,
+}
+
+pub(crate) fn targets(services: &[Service]) -> Vec<CheckedBackend> {
+    let mut targets = Vec::new();
+    for service in services {
+        for backend in &service.backends {
+            targets.push(CheckedBackend {
+                id: backend.id,
+                name: [service.name.clone(), backend.name.clone()],
+                endpoint: backend.address.clone(),
+                family: backend.family,
+                check: backend.check.clone(),
+                strict_weight: (backend.check.is_strict && backend.check.agent.is_some())
+                    .then_some(backend.weight),
+            });
+        }
+    }
+    targets
+}
+
+/// The result of one health check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthCheckResult {
+    /// The backend that was checked.
+    pub backend: BackendId,
+    /// The address that was checked; `None` if the backend's name has no address.
+    pub address: Option<SocketAddr>,
+    /// How long the check took.
+    pub outcome: Result<Duration, CheckFailure>,
+    /// When the check began.
+    pub began_at: std::time::Instant,
+    /// The result is not urgent: the check was not requested, and has only repeated the result before
+    /// it and the core's verdict.
+    pub is_repeated: bool,
+}
+
+/// The addresses of a backend that are down. `None` stands for a name without an address.
+pub(crate) type Down = Vec<Option<SocketAddr>>;
+
+/// What the control loop has passed to the checks of one backend.
+#[derive(Default)]
+struct Orders {
+    /// Counts the requests for a check at once.
+    requests: u64,
+    down: Down,
+}
+
+/// The running or paused health checks of one backend.
+pub(crate) struct BackendCheck {
+    pub(crate) target: Arc<CheckedBackend>,
+    addresses: Addresses,
+    orders: watch::Sender<Orders>,
+    pub(crate) closed_ports: ClosedPorts,
+    /// `None` while paused.
+    task: Option<Task>,
+}
+
+impl BackendCheck {
+    /// `before` are the checks of the same backend with other settings. The addresses of its name
+    /// stay known. `number` counts the checks that start together.
+    pub(crate) fn start(
+        target: CheckedBackend,
+        number: usize,
+        before: Option<Self>,
+        report: &Reporter,
+    ) -> Self {
+        let before = before.filter(|before| {
+            before.target.endpoint == target.endpoint && before.target.family == target.family
+        });
+        let addresses = match before {
+            Some(before) => before.addresses,
+            None => Addresses::of(&target.endpoint, target.family, target.id, report),
+        };
+        let mut check = Self {
+            target: Arc::new(target),
+            addresses,
+            orders: watch::Sender::default(),
+            closed_ports: ClosedPorts::default(),
+            task: None,
+        };
+        check.spawn(GROUP_DISTANCE * (number / GROUP_SIZE) as u32, report);
+        check
+    }
+
+    pub(crate) fn check_now(&self) {
+        self.orders.send_modify(|orders| orders.requests += 1);
+    }
+
+    pub(crate) fn set_down(&self, down: Down) {
+        self.orders
+            .send_if_modified(|orders| std::mem::replace(&mut orders.down, down) != orders.down);
+    }
+
+    pub(crate) fn set_paused(&mut self, paused: bool, report: &Reporter) {
+        if paused {
+            self.task = None;
+        } else if self.task.is_none() {
+            self.spawn(Duration::ZERO, report);
+        }
+    }
+
+    fn spawn(&mut self, delay: Duration, report: &Reporter) {
+        let check = AddressCheck {
+            target: Arc::clone(&self.target),
+            address: self.target.endpoint.known(),
+            known: self.addresses.known.clone(),
+            orders: self.orders.subscribe(),
+            closed_ports: self.closed_ports.clone(),
+            report: Arc::clone(report),
+            first_at: Instant::now() + delay,
+        };
+        self.task = Some(match check.address {
+            Some(_) => Task::spawn(check.run_repeatedly()),
+            None => Task::spawn(check_all_addresses(check)),
+        });
+    }
+}
+
+/// The step of the common schedule that is nearest to the end of a pause.
+fn end_of_pause(began_at: Instant, pause: Duration) -> Instant {
+    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let start = *START;
+    let step = (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1));
+    let latest = began_at + pause + step / 2;
+    latest - Duration::from_nanos(((latest - start).as_nanos() % step.as_nanos()) as u64)
+}
+
+/// Runs a task for each address of a name.
+async fn check_all_addresses(mut check: AddressCheck) {
+    let mut tasks = BTreeMap::new();
+    loop {
+        let known = check.known.borrow_and_update().clone().unwrap_or_default();
+        let mut addresses: BTreeSet<Option<SocketAddr>> = known.into_iter().map(Some).collect();
+        if addresses.is_empty() {
+            addresses.insert(None);
+        }
+        tasks.retain(|address, _| addresses.contains(address));
+        for address in addresses {
+            tasks.entry(address).or_insert_with(|| {
+                Task::spawn(
+                    AddressCheck {
+                        address,
+                        ..check.clone()
+                    }
+                    .run_repeatedly(),
+                )
+            });
+        }
+        if check.known.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The health check of one address.
+#[derive(Clone)]
+struct AddressCheck {
+    target: Arc<CheckedBackend>,
+    /// `None` while the backend's name has no address.
+    address: Option<SocketAddr>,
+    known: watch::Receiver<Known>,
+    orders: watch::Receiver<Orders>,
+    closed_ports: ClosedPorts,
+    report: Reporter,
+    first_at: Instant,
+}
+
+impl AddressCheck {
+    async fn run_repeatedly(mut self) {
+        let backend = self.target.id;
+        let address = self.address;
+        sleep_until(self.first_at).await;
+        // An earlier request is met by the first check, which begins now.
+        let mut requests = self.orders.borrow().requests;
+        let advisers = Arc::new(Mutex::new(Advisers::default()));
+        let _agent = self.start_agent(&advisers);
+        let mut may_repeat_at = Instant::now();
+        // The latest result, unless a check was requested since.
+        let mut last = None;
+        // The latest reported result: when it has ended, and whether it was a failure.
+        let mut reported_at = Instant::now();
+        let mut has_failed = false;
+        loop {
+            let started_at = Instant::now();
+            let drain_status = if self.is_down() {
+                None
+            } else {
+                self.target.check.drain_status
+            };
+            // In a box, so that a task that waits for its interval is small.
+            let outcome = Box::pin(self.run(drain_status)).await;
+            if let Ok(passed) = outcome
+                && self.target.check.drain_status.is_some()
+            {
+                self.advise(&advisers, |advisers| {
+                    advisers.is_drained = passed == Passed::Drained;
+                });
+            }
+            let outcome = outcome.map(|_| started_at.elapsed());
+            let success = outcome.is_ok();
+            let ended_at = Instant::now();
+            // A request must not bring the failures that count for `fall` closer together.
+            let is_early =
+                has_failed && ended_at < end_of_pause(reported_at, self.pause_after(false));
+            if success || !is_early || self.is_down() {
+                let is_repeated =
+                    last.replace(success) == Some(success) && success != self.is_down();
+                (self.report)(HealthReport::Backend(HealthCheckResult {
+                    backend,
+                    address,
+                    outcome,
+                    began_at: started_at.into_std(),
+                    is_repeated,
+                }));
+                reported_at = ended_at;
+                has_failed = !success;
+            }
+
+            // The core's verdict on this result arrives during the pause, and can change its length.
+            while self.orders.borrow_and_update().requests == requests {
+                tokio::select! {
+                    () = sleep_until(end_of_pause(reported_at, self.pause_after(success))) => break,
+                    Ok(()) = self.orders.changed() => {}
+                }
+            }
+            let latest_request = self.orders.borrow().requests;
+            if std::mem::replace(&mut requests, latest_request) != latest_request {
+                // Not counted from a regular check: a hand-over waits for the requested one.
+                if Instant::now() < may_repeat_at {
+                    sleep_until(may_repeat_at).await;
+                }
+                may_repeat_at = Instant::now() + MIN_INTERVAL;
+                last = None;
+            }
+        }
+    }
+
+    fn is_down(&self) -> bool {
+        self.orders.borrow().down.contains(&self.address)
+    }
+
+    /// A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take
+    /// little time.
+    fn pause_after(&self, success: bool) -> Duration {
+        let check = &self.target.check;
+        match (self.is_down(), success) {
+            (false, true) => check.interval,
+            (true, false) => check.interval_down,
+            (false, false) | (true, true) => check.interval_fast,
+        }
+    }
+
+    /// Starts the task that asks the agent, if there is one. While the agent can't be reached,
+    /// nothing changes.
+    fn start_agent(&self, advisers: &Arc<Mutex<Advisers>>) -> Option<Task> {
+        let agent = self.target.check.agent.clone()?;
+        let address = self.address?;
+        let check = self.clone();
+        let advisers = Arc::clone(advisers);
+        Some(Task::spawn(async move {
+            loop {
+                if let Ok(line) = agent::read_line(&agent, address.ip()).await {
+                    check.advise(&advisers, |advisers| advisers.agent.apply(&line));
+                }
+                sleep(agent.interval).await;
+            }
+        }))
+    }
+
+    /// Applies a change, and reports the result.
+    fn advise(&self, advisers: &Mutex<Advisers>, change: impl FnOnce(&mut Advisers)) {
+        let Some(address) = self.address else { return };
+        let mut advisers = advisers.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut advisers);
+        let Advisers { agent, is_drained } = &*advisers;
+        let percent = if *is_drained {
+            0
+        } else {
+            agent.advice().percent
+        };
+        let percent = self
+            .target
+            .strict_weight
+            .map_or(percent, |weight| agent::whole_percent(percent, weight));
+        (self.report)(HealthReport::Agent(AgentReport {
+            backend: self.target.id,
+            address,
+            advice: Advice {
+                percent,
+                ..agent.advice()
+            },
+            reason: agent.down.clone(),
+        }));
+    }
+
+    async fn run(&mut self, drain_status: Option<u16>) -> Result<Passed, CheckFailure> {
+        if let Some(address) = self.address {
+            self.closed_ports.check(address).await?;
+        }
+        let timeout = self.target.check.timeout;
+        let Some(address) = self.address else {
+            // If the first lookup finds addresses, their tasks replace this one.
+            let has_none = |known: &Known| known.as_ref().is_some_and(BTreeSet::is_empty);
+            let _ = tokio::time::timeout(timeout, self.known.wait_for(has_none)).await;
+            // The lookup needs a socket, too.
+            return match TcpSocket::new_v4().map_err(of_io_error) {
+                Err(CheckFailure::Resources) => Err(CheckFailure::Resources),
+                _ => Err(CheckFailure::Resolve),
+            };
+        };
+        self.target.run_check(address, drain_status).await
+    }
+}
+
+impl CheckedBackend {
+    /// Runs the health check of one address once.
+    pub(crate) async fn run_check(
+        &self,
+        address: SocketAddr,
+        drain_status: Option<u16>,
+    ) -> Result<Passed, CheckFailure> {
+        let check = &self.check;
+        match &check.kind {
+            // It has a time limit of its own, and some time to end afterwards.
+            HealthCheckKind::Exec(command) => Box::pin(run_command(self, command, address))
+                .await
+                .map(|()| Passed::Up),
+            _ => {
+                Probe {
+                    check,
+                    address,
+                    host: &self.endpoint.host(),
+                    timeout: check.timeout,
+                    drain_status,
+                }
+                .run()
+                .await
+            }
+        }
+    }
+}
+
+/// What the agent and the check's `drain_status` ask for. The core gets one advice from both.
+#[derive(Default)]
+struct Advisers {
+    agent: Agent,
+    is_drained: bool,
+}
+
+async fn run_command(
+    target: &CheckedBackend,
+    command: &[String],
+    address: SocketAddr,
+) -> Result<(), CheckFailure> {
+    let [service, backend] = &target.name;
+    let environment = [
+        ("CHINTHE_SERVICE", service.clone()),
+        ("CHINTHE_BACKEND", backend.clone()),
+        ("CHINTHE_ADDRESS", address.ip().to_string()),
+        ("CHINTHE_PORT", address.port().to_string()),
+        ("HAPROXY_PROXY_NAME", service.clone()),
+        ("HAPROXY_SERVER_NAME", backend.clone()),
+        ("HAPROXY_SERVER_ADDR", address.ip().to_string()),
+        ("HAPROXY_SERVER_PORT", address.port().to_string()),
+    ];
+    match commands::run(command, &environment, target.check.timeout).await {
+        Err(CommandFailure::Resources) => Err(CheckFailure::Resources),
+        outcome => outcome.map_err(CheckFailure::Command),
+    }
+}
