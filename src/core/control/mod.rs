@@ -328,6 +328,41 @@ impl Core {
                 self.advertiser.is_beacon_due = true;
             }
 
+            Input::Resolved { .. }
+            | Input::HealthChecked { .. }
+            | Input::HealthRepeated { .. }
+            | Input::Advised { .. }
+            | Input::ConnectFailed { .. }
+            | Input::HealthViews { .. }
+            | Input::Listening { .. }
+            | Input::CommandChecked { .. }
+            | Input::FileChecked { .. } => self.record_health(input, now),
+
+            Input::Override { target, entry } => {
+                if node.overrides.apply(target, entry) == Ok(true) {
+                    self.apply_overrides_at = Some(Time::ZERO);
+                    effects.push(Output::OverrideChanged { entry });
+                }
+            }
+            Input::BecomesWitness(becomes_witness) => {
+                node.becomes_witness = becomes_witness;
+                effects.wakes_all_vips = true;
+            }
+            Input::Transfers(transfers) => node.transfers.record(transfers, now),
+            Input::Synced => node.readiness.set_synced(),
+            Input::Shutdown => {
+                node.record_stop_request(now);
+                // Advertise at once that this node is leaving. A witness or a drained node has no
+                // transition that would cause that advertisement.
+                effects.advertise_now = true;
+            }
+        }
+    }
+
+    /// Records an input about a service, a backend or a `[[check]]`.
+    fn record_health(&mut self, input: Input, now: Time) {
+        let Self { node, effects, .. } = self;
+        match input {
             Input::Resolved {
                 backend,
                 name,
@@ -391,7 +426,6 @@ impl Core {
                     service.set_listening(listening);
                 }
             }
-            Input::Transfers(transfers) => node.transfers.record(transfers, now),
             Input::CommandChecked {
                 check,
                 failure,
@@ -413,24 +447,7 @@ impl Core {
                 );
                 node.services.record_run(check, number == 0, now, effects);
             }
-
-            Input::Override { target, entry } => {
-                if node.overrides.apply(target, entry) == Ok(true) {
-                    self.apply_overrides_at = Some(Time::ZERO);
-                    effects.push(Output::OverrideChanged { entry });
-                }
-            }
-            Input::BecomesWitness(becomes_witness) => {
-                node.becomes_witness = becomes_witness;
-                effects.wakes_all_vips = true;
-            }
-            Input::Synced => node.readiness.set_synced(),
-            Input::Shutdown => {
-                node.record_stop_request(now);
-                // Advertise at once that this node is leaving. A witness or a drained node has no
-                // transition that would cause that advertisement.
-                effects.advertise_now = true;
-            }
+            other => debug_assert!(false, "{other:?} is not about health"),
         }
     }
 

@@ -292,49 +292,7 @@ fn service(
     if !is_one {
         service.origin = format!("{}, {}", front.title(), back.title());
     }
-    // Each server has the `default-server` lines above it.
-    let mut defaults = Parameters::default();
-    let mut servers = Vec::new();
-    for line in &back_lines {
-        match line.word(0) {
-            "default-server" => defaults.add(line, 1, SERVER_WITH_VALUE),
-            "server" | "server-template" | "dispatch" => {
-                servers.push((*line, server::parameters(line, &defaults)));
-            }
-            _ => {}
-        }
-    }
-    if back_lines.iter().any(|line| line.word(0) == "dispatch") {
-        // haproxy uses either the servers or the address of `dispatch`.
-        let is_balanced = back_lines.iter().any(|line| line.word(0) == "balance");
-        let reason = if is_balanced {
-            "with `balance`"
-        } else {
-            "beside `dispatch` without `balance`"
-        };
-        servers.retain(|(line, _)| {
-            let is_used = (line.word(0) == "dispatch") != is_balanced;
-            if !is_used {
-                line.remark(Severity::Note, &format!("gets no clients {reason}"), report);
-            }
-            is_used
-        });
-    }
-    for line in back_lines
-        .iter()
-        .filter(|line| line.word(0) == "default-server")
-    {
-        if servers
-            .last()
-            .is_some_and(|(last, _)| last.number < line.number)
-        {
-            line.remark(
-                Severity::Note,
-                "has no effect below the last server",
-                report,
-            );
-        }
-    }
+    let servers = read_servers(&back_lines, report);
     let context = Context {
         is_http: argument(front_lines, "mode") == "http" || argument(&back_lines, "mode") == "http",
         is_checked: servers.iter().any(|(_, own)| own.is_checked()),
@@ -410,56 +368,7 @@ fn service(
         HealthCheck::read(line, (back, &lines), check_timeouts, &mut service, report)
     };
     let checks: Vec<HealthCheck> = servers.iter().map(read_check).collect();
-    if servers.iter().any(|(_, own)| own.has("on-marked-up")) {
-        let backups = servers.iter().filter(|(_, own)| own.has("backup")).count();
-        // In haproxy the parameter has no effect on a backup. The last backup replaces no other
-        // one.
-        let mut others = servers
-            .iter()
-            .filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
-        let first_backup = || {
-            servers
-                .iter()
-                .find(|(_, own)| backups > 1 && own.has("backup"))
-        };
-        let other = if backups > 0 { others.next() } else { None };
-        if let Some((line, _)) = other.or_else(first_backup) {
-            let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
-            report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
-        }
-    }
-    if servers.iter().any(|(_, own)| own.has("on-marked-down")) {
-        for (line, _) in servers
-            .iter()
-            .filter(|(_, own)| own.has("check") && !own.has("on-marked-down"))
-        {
-            let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";
-            report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
-        }
-    }
-    let is_first = service.options.is(key::SERVICE_BALANCE, "first");
-    if let Some((line, _)) = servers.iter().find(|(_, own)| is_first && own.has("id")) {
-        let reason =
-            "`balance first` follows the order in the file; sort the backends by their `id`";
-        report.left_out(
-            line.number,
-            format!("`id` of server {}: {reason}", line.word(1)),
-        );
-    }
-    // At the weight 1, an agent can only choose between all and nothing in both programs.
-    let has_share = |own: &Parameters<'_>| {
-        own.has("agent-check") && own.value("weight").is_some_and(|weight| weight != "1")
-    };
-    if let Some((line, _)) = servers
-        .iter()
-        .find(|(_, own)| has_static_weights(&back_lines) && has_share(own))
-    {
-        let reason = "a share such as `75%` now applies; haproxy ignores it with this `balance`";
-        report.left_out(
-            line.number,
-            format!("`agent-check` of server {}: {reason}", line.word(1)),
-        );
-    }
+    report_differences(&servers, &back_lines, &service, report);
     let ports: BTreeSet<u16> = common
         .listen
         .iter()
@@ -544,6 +453,116 @@ fn service(
         }
     }
     services
+}
+
+/// The servers of a backend that get clients, each with its parameters.
+fn read_servers<'l>(
+    back_lines: &[&'l Line],
+    report: &mut Report,
+) -> Vec<(&'l Line, Parameters<'l>)> {
+    // Each server has the `default-server` lines above it.
+    let mut defaults = Parameters::default();
+    let mut servers = Vec::new();
+    for line in back_lines {
+        match line.word(0) {
+            "default-server" => defaults.add(line, 1, SERVER_WITH_VALUE),
+            "server" | "server-template" | "dispatch" => {
+                servers.push((*line, server::parameters(line, &defaults)));
+            }
+            _ => {}
+        }
+    }
+    if back_lines.iter().any(|line| line.word(0) == "dispatch") {
+        // haproxy uses either the servers or the address of `dispatch`.
+        let is_balanced = back_lines.iter().any(|line| line.word(0) == "balance");
+        let reason = if is_balanced {
+            "with `balance`"
+        } else {
+            "beside `dispatch` without `balance`"
+        };
+        servers.retain(|(line, _)| {
+            let is_used = (line.word(0) == "dispatch") != is_balanced;
+            if !is_used {
+                line.remark(Severity::Note, &format!("gets no clients {reason}"), report);
+            }
+            is_used
+        });
+    }
+    for line in back_lines
+        .iter()
+        .filter(|line| line.word(0) == "default-server")
+    {
+        if servers
+            .last()
+            .is_some_and(|(last, _)| last.number < line.number)
+        {
+            line.remark(
+                Severity::Note,
+                "has no effect below the last server",
+                report,
+            );
+        }
+    }
+    servers
+}
+
+/// Reports the parameters of servers that have another effect in chinthe.
+fn report_differences(
+    servers: &[(&Line, Parameters<'_>)],
+    back_lines: &[&Line],
+    service: &Service,
+    report: &mut Report,
+) {
+    if servers.iter().any(|(_, own)| own.has("on-marked-up")) {
+        let backups = servers.iter().filter(|(_, own)| own.has("backup")).count();
+        // In haproxy the parameter has no effect on a backup. The last backup replaces no other
+        // one.
+        let mut others = servers
+            .iter()
+            .filter(|(_, own)| !own.has("backup") && !own.has("on-marked-up"));
+        let first_backup = || {
+            servers
+                .iter()
+                .find(|(_, own)| backups > 1 && own.has("backup"))
+        };
+        let other = if backups > 0 { others.next() } else { None };
+        if let Some((line, _)) = other.or_else(first_backup) {
+            let reason = "its return closes the connections to backups, too, because `on-marked-up` applies to all backends of a service";
+            report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
+        }
+    }
+    if servers.iter().any(|(_, own)| own.has("on-marked-down")) {
+        for (line, _) in servers
+            .iter()
+            .filter(|(_, own)| own.has("check") && !own.has("on-marked-down"))
+        {
+            let reason = "its connections are closed, too, because `on-marked-down` applies to all backends of a service";
+            report.left_out(line.number, format!("server {}: {reason}", line.word(1)));
+        }
+    }
+    let is_first = service.options.is(key::SERVICE_BALANCE, "first");
+    if let Some((line, _)) = servers.iter().find(|(_, own)| is_first && own.has("id")) {
+        let reason =
+            "`balance first` follows the order in the file; sort the backends by their `id`";
+        report.left_out(
+            line.number,
+            format!("`id` of server {}: {reason}", line.word(1)),
+        );
+    }
+    // At the weight 1, an agent can only choose between all and nothing in both programs.
+    let has_share = |own: &Parameters<'_>| {
+        own.has("agent-check") && own.value("weight").is_some_and(|weight| weight != "1")
+    };
+    if let Some((line, _)) = servers
+        .iter()
+        .find(|(_, own)| has_static_weights(back_lines) && has_share(own))
+    {
+        let reason = "a share such as `75%` now applies; haproxy ignores it with this `balance`";
+        report.left_out(
+            line.number,
+            format!("`agent-check` of server {}: {reason}", line.word(1)),
+        );
+    }
 }
 
 /// Returns the lines of the `healthcheck` section that `server` names, and reports those that are
