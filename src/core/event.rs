@@ -22,6 +22,12 @@ use crate::paths;
     missing_docs,
     reason = "the description of a variant covers its obvious fields"
 )]
+#[derive(strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(InputKind),
+    derive(strum::VariantArray),
+    doc = "An [`Input`] without its values."
+)]
 #[allow(clippy::large_enum_variant, reason = "most inputs are advertisements")]
 pub enum Input {
     /// An authenticated message from another member. `age` is how long it has waited in the socket.

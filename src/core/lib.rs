@@ -68,7 +68,7 @@ pub use self::control::{
 };
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
-pub use self::event::{Claimant, Input, MemberGossip, Output, Transfers};
+pub use self::event::{Claimant, Input, InputKind, MemberGossip, Output, Transfers};
 pub use self::members::{
     Absence, Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Named, NodeRecord,
     Roster, Views,

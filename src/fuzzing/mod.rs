@@ -4,12 +4,13 @@
 //! runs all of them for a moment; `tests/README.md` has the command for a long run with
 //! `cargo fuzz`.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+mod inputs;
+
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use chinthe_config::{self as config, Config, Identity};
-use chinthe_core::{Cause, Core, Incarnation, Input, LinkState, Mac, MemberId, Settings, Time};
+use chinthe_core::{CheckSettings, Core, Incarnation, Mac, MemberId, Time, Tracked, Weight};
 use chinthe_health as health;
 use chinthe_import as import;
 use chinthe_node as node;
@@ -18,7 +19,7 @@ use chinthe_privileged::forwarding;
 use chinthe_report::admin;
 use chinthe_wire::proxy_header::{self, Header};
 use chinthe_wire::seal::{Channel, Envelope, Keyring, Route};
-use chinthe_wire::{arp, member_id, message, ndp, vrrp};
+use chinthe_wire::{arp, message, ndp, vrrp};
 
 /// The names of the targets.
 pub const TARGETS: &[&str] = &[
@@ -68,7 +69,7 @@ pub fn run(target: &str, data: &[u8]) {
         "admin" => admin::fuzz(data),
         "proxy_header" => read_proxy_header(data),
         "vrrp" => read_vrrp(data),
-        "core" => run_core(data),
+        "core" => inputs::run([example_core(1), example_core(2)], START, data),
         other => panic!("there is no target `{other}`"),
     }
 }
@@ -77,11 +78,12 @@ pub fn run(target: &str, data: &[u8]) {
 pub fn examples(target: &str) -> Vec<Vec<u8>> {
     match target {
         "config" => vec![config::example().into_bytes()],
-        "message" | "core" => {
-            let mut core = example_core();
+        "core" => vec![(0..=255).collect(), inputs::start()],
+        "message" => {
+            let mut core = example_core(1);
             let advertisement = core.introduce(START);
             let encoded = message::encode(&chinthe_core::Message::Advertisement(advertisement));
-            vec![[&[0][..], &encoded].concat(), encoded]
+            vec![encoded]
         }
         "envelope" => [&b"a message"[..], &[0; 2000]]
             .map(|body| example_envelope(1).seal(body, ROUTE))
@@ -172,104 +174,24 @@ fn open_datagram(data: &[u8]) {
     let _ = envelope.open(data, ROUTE, START);
 }
 
-fn example_core() -> Core {
-    static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
-        let identity = Identity {
-            name: "ha1".into(),
-            address: Ipv4Addr::new(192, 168, 56, 21).into(),
-        };
-        node::core_settings(&EXAMPLE, &identity, &[0; 32])
+/// The core of `ha1` or `ha2`.
+fn example_core(number: u8) -> Core {
+    let identity = Identity {
+        name: format!("ha{number}"),
+        address: Ipv4Addr::new(192, 168, 56, 20 + number).into(),
+    };
+    let mut settings = node::core_settings(&EXAMPLE, &identity, &[0; 32]);
+    settings.checks.push(CheckSettings {
+        id: inputs::CHECK,
+        rise: 1,
+        fall: 2,
     });
-    Core::new(SETTINGS.clone(), START)
-}
-
-/// Gives the core a sequence of inputs: a byte for the kind, and what the kind needs. The time
-/// passes between them.
-fn run_core(data: &[u8]) {
-    let mut core = example_core();
-    let vip = core.vips()[0].id();
-    let backend = core.services()[0].backends()[0].id();
-    let service = core.services()[0].id();
-    let address: SocketAddr = ([192, 168, 56, 11], 80).into();
-    let mut now = START;
-    let mut rest = data;
-    while let Some((kind, more)) = rest.split_first() {
-        rest = more;
-        let flag = kind & 0x80 == 0;
-        let input = match kind % 16 {
-            0 => {
-                let Ok(message) = message::decode(rest) else {
-                    return;
-                };
-                rest = &[];
-                let from = Ipv4Addr::new(192, 168, 56, 22).into();
-                Input::Received {
-                    age: Duration::ZERO,
-                    from: member_id("ha2"),
-                    address: from,
-                    incarnation: Incarnation([2; 16]),
-                    message,
-                }
-            }
-            1 => Input::HealthChecked {
-                age: Duration::ZERO,
-                backend,
-                address: Some(address),
-                failure: (!(flag)).then_some(chinthe_core::CheckFailure::Refused),
-            },
-            2 => Input::Listening {
-                service,
-                listening: flag,
-            },
-            3 => Input::Synced,
-            4 => Input::ConnectFailed { backend, address },
-            5 => Input::Held {
-                vip,
-                until: now + Duration::from_millis(300),
-            },
-            6 => Input::Released { vip },
-            7 => Input::HoldLost {
-                vip,
-                cause: Cause::AddressRemoved,
-            },
-            8 => Input::AddressProbed {
-                vip,
-                requested_at: now,
-                competitors: if flag { Vec::new() } else { vec![Mac([9; 6])] },
-            },
-            9 => Input::AddressAnswered {
-                vip,
-                mac: Mac([*kind; 6]),
-                by_ip: flag,
-            },
-            10 => {
-                let state = if flag { LinkState::Up } else { LinkState::Down };
-                Input::Link {
-                    vip,
-                    state,
-                    mac: Mac([1; 6]),
-                }
-            }
-            11 => Input::Paused(Duration::from_secs(1)),
-            12 => Input::Neighbour {
-                vip,
-                address: flag.then_some(address.ip()),
-            },
-            13 => Input::Shutdown,
-            _ => {
-                now = now + Duration::from_micros(100 << (kind >> 4));
-                Input::Host(chinthe_core::paths::Host {
-                    listeners: chinthe_core::Listeners(
-                        flag.then_some((([0; 4], 80).into(), chinthe_core::ListenerState::Full))
-                            .into_iter()
-                            .collect(),
-                    ),
-                    ..Default::default()
-                })
-            }
-        };
-        core.handle(input, now);
-        while core.poll_output().is_some() {}
-        let _ = core.next_deadline(now);
-    }
+    let weight = Weight {
+        weight: -5,
+        reverse: false,
+    };
+    settings.vips[0]
+        .track
+        .push((Tracked::Check(inputs::CHECK), weight));
+    Core::new(settings, START)
 }
