@@ -192,8 +192,10 @@ impl Peer {
             .is_some_and(|other| other.name == case.identity.name);
         let reject = if has_own_name {
             Some(Reject::Own)
+        } else if self.answers {
+            None
         } else {
-            if self.answers { None } else { self.rejected }
+            self.rejected
         };
         let ip = address.ip().to_string();
         let peer = status::Peer {

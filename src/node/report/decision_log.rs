@@ -77,7 +77,7 @@ impl DecisionLog {
                 "the guard has lost the address"
             ),
             Input::Link { vip, state, .. } => {
-                debug!(vip = vip_name(core, *vip), ?state, "the link has changed")
+                debug!(vip = vip_name(core, *vip), ?state, "the link has changed");
             }
             Input::Gateway {
                 vip,

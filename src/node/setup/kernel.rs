@@ -47,7 +47,7 @@ impl KernelFeature {
         let needed = if config.vips.is_empty() {
             &[]
         } else {
-            &FEATURES[..]
+            FEATURES
         };
         needed.iter()
     }
