@@ -56,13 +56,13 @@ impl DecisionLog {
             }
             Input::AddressProbed {
                 vip, competitors, ..
-            } => {
-                debug!(
-                    vip = vip_name(core, *vip),
-                    other_probers = competitors.len(),
-                    "the guard has probed the address"
-                );
-            }
+            } => self.log_change(
+                &format!(
+                    "the guard has probed the address of `{}`",
+                    vip_name(core, *vip)
+                ),
+                &format!("{} other machines probe it, too", competitors.len()),
+            ),
             Input::AddressAnswered { vip, mac, by_ip } => {
                 debug!(
                     vip = vip_name(core, *vip),
@@ -122,7 +122,9 @@ impl DecisionLog {
                 let topic = format!("`{}` in the order of `{}`", candidate.node, vip.name);
                 let rank = format!(
                     "place {}, faults {}, priority {}",
-                    explanation.place, explanation.faults, candidate.effective_priority
+                    explanation.place + 1,
+                    explanation.faults,
+                    candidate.effective_priority
                 );
                 // The seconds of a wait count down.
                 let reason = explanation
@@ -158,7 +160,12 @@ impl DecisionLog {
                     .iter()
                     .map(|requested| requested.address)
                     .collect();
-                ("request for votes", format!("{addresses:?}"))
+                let text = if addresses.is_empty() {
+                    "withdrawn".to_owned()
+                } else {
+                    format!("for {addresses:?}")
+                };
+                ("request for votes", text)
             }
             Message::Grant(grant) => ("votes", format!("granted for {:?}", grant.addresses)),
             Message::Acknowledgement(_) | Message::Connections(_) => return,
