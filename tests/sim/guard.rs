@@ -923,6 +923,12 @@ impl World {
                 process
                     .reports
                     .push(Report::Vip(process.guard.vips()[vip].config.id, report));
+                if !self.common.watches_neighbours {
+                    let id = process.guard.vips()[vip].config.id;
+                    process
+                        .reports
+                        .push(Report::Vip(id, VipReport::Gateway(None)));
+                }
             }
             let is_missing = |address: &usize| !machine.kernel.has(*address, Entry::Address);
             if machine.link && process.addresses[vip].iter().any(is_missing) {

@@ -289,7 +289,7 @@ fn a_holder_whose_checks_confirm_the_failures_of_its_clients_hands_over_at_once(
 }
 
 #[test]
-fn a_move_is_suspended_while_only_its_destination_has_lost_the_backends() {
+fn a_vip_leaves_the_destination_of_a_move_while_only_that_has_lost_the_backends() {
     let common = Common {
         backends: 1,
         check_interval: Some(SECOND),

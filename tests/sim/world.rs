@@ -19,7 +19,7 @@ use crate::guard::GuardProcess;
 use crate::invariants::Invariants;
 use crate::machine::{
     Clock, Common, Machine, Node, SERVICE_ID, address, backend_address, backend_id, incarnation,
-    mac, settings, vip_address, vip_id,
+    mac, settings, vip_address,
 };
 use crate::network::Network;
 use crate::random::Random;
@@ -423,12 +423,6 @@ impl World {
             },
         );
         self.report_host(index);
-        if !self.common.watches_neighbours {
-            // A real guard reports that, too.
-            for vip in (0..self.common.vips).map(vip_id) {
-                self.record(index, Input::Gateway { vip, answers: None });
-            }
-        }
         if self.common.check_interval.is_none() {
             return;
         }
