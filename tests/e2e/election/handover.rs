@@ -201,7 +201,7 @@ fn a_wrong_name_in_a_move_changes_nothing(sandbox: Sandbox) -> Outcome {
             "{said}"
         );
     }
-    assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
+    assert_eq!(ha1.get("/api/v1/administration")?, "{\"overrides\":[]}\n");
     cluster.await_home()?;
     Ok(())
 }

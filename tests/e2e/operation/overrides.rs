@@ -237,7 +237,7 @@ fn an_override_ends_after_its_time(sandbox: Sandbox) -> Outcome {
         "{said}"
     );
     cluster.wait_for("it to run out", || shows(ha1, "web1", "ready", "up"))?;
-    assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
+    assert_eq!(ha1.get("/api/v1/administration")?, "{\"overrides\":[]}\n");
     let [web1, _] = answers(&cluster, Instant::now() + TAKES_EFFECT)?;
     assert!(web1 > 0);
     Ok(())
@@ -406,7 +406,7 @@ fn a_wrong_name_changes_nothing_and_gets_a_suggestion(sandbox: Sandbox) -> Outco
             "{said}"
         );
     }
-    assert_eq!(ha1.get("/api/v1/administration")?, "{\"words\":[]}\n");
+    assert_eq!(ha1.get("/api/v1/administration")?, "{\"overrides\":[]}\n");
     assert!(shows(ha1, "web1", "ready", "up"));
     Ok(())
 }
