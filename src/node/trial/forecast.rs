@@ -127,7 +127,7 @@ impl Forecast {
                     "with the new file, the firewall drops all clients of `{}`",
                     service.name
                 ),
-                "first admit them, with the commands above",
+                "first admit them with the commands above, on every node; only `chinthe apply` reads the firewalls of all nodes",
             );
             self.findings.push(Finding {
                 subject: Some(subject),
