@@ -39,7 +39,13 @@ impl World {
         lag.take_if(|(known, count, _)| (*known, *count) != (difference, transitions));
         let (.., since) = *lag.get_or_insert((difference, transitions, self.now));
         let machine = &self.machines[index];
+        // A stopped daemon can't read the guard's reports.
+        let running_since = machine
+            .daemon
+            .as_ref()
+            .map_or(since, |daemon| daemon.running_since);
         let since = since
+            .max(running_since)
             .max(machine.hindered_until(self.now))
             .max(machine.back_since);
         let limit = match difference {
