@@ -328,6 +328,11 @@ pub enum Output {
     CheckBackend { backend: BackendId },
     /// Run a `[[check]]` once now, without a change of its schedule.
     RunCheck { check: CheckId },
+    /// Let the next health check of a UDP backend also test whether the clients' port is closed.
+    SuspectPort {
+        backend: BackendId,
+        address: SocketAddr,
+    },
     /// Another machine claims a VIP that this node holds.
     Conflict { vip: VipId, by: Claimant },
     /// A VIP changed its state on this node.

@@ -98,6 +98,7 @@ impl World {
             }
             Output::PoolsChanged
             | Output::TryNeighbour { .. }
+            | Output::SuspectPort { .. }
             | Output::ResetClients(_)
             | Output::BackendChanged { .. }
             | Output::OverrideChanged { .. } => {

@@ -6,7 +6,7 @@ use chinthe_core::{BackendAddress, BackendId, BackendSettings, ProxyHeader};
 
 use super::endpoint::Endpoint;
 use super::health_check::{HealthCheck, HealthCheckKind};
-use super::words::Family;
+use super::words::{Family, Transport};
 
 /// `[[service.backend]]`
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,9 +32,14 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// What the core needs.
-    pub fn settings(&self) -> BackendSettings {
+    /// What the core needs. `transport` is that of the backend's service.
+    pub fn settings(&self, transport: Transport) -> BackendSettings {
         let check = &self.check;
+        let checked_transport = match check.kind {
+            HealthCheckKind::Connect | HealthCheckKind::Talk { .. } => Some(Transport::Tcp),
+            HealthCheckKind::Udp(_) => Some(Transport::Udp),
+            HealthCheckKind::None | HealthCheckKind::Exec(_) => None,
+        };
         BackendSettings {
             id: self.id,
             name: self.name.clone(),
@@ -61,10 +66,8 @@ impl Backend {
             slow_start: check.slow_start,
             has_agent: check.agent.is_some() || check.drain_status.is_some(),
             has_no_check: check.kind == HealthCheckKind::None,
-            has_indirect_check: matches!(
-                check.kind,
-                HealthCheckKind::None | HealthCheckKind::Exec(_)
-            ) || check.port.is_some()
+            has_indirect_check: checked_transport != Some(transport)
+                || check.port.is_some()
                 || check.address.is_some(),
             weight: self.weight,
             is_backup: self.backup,

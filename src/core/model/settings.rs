@@ -169,7 +169,7 @@ pub struct BackendSettings {
     pub has_agent: bool,
     /// The health check has `type = "none"`.
     pub has_no_check: bool,
-    /// The health check may pass while the clients' port is closed: it uses another address or port, or none.
+    /// The health check may pass while the clients' port is closed: it uses another protocol, address or port, or none.
     pub has_indirect_check: bool,
     /// The configured share of new connections, 0 to 256.
     pub weight: u16,

@@ -231,7 +231,8 @@ impl TestResults {
                 entry.requested_at = now;
                 match own.test {
                     Test::Check(check) => effects.push(Output::RunCheck { check }),
-                    test => services.check_now(|service| Test::Service(service) == test, effects),
+                    Test::Service(service) => services.repeat_checks(service, effects),
+                    _ => {}
                 }
             }
         }

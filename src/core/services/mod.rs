@@ -63,6 +63,8 @@ pub struct Service {
     awaited_checks: BTreeSet<BackendId>,
     #[serde(skip)]
     check_interval: Duration,
+    #[serde(skip)]
+    is_udp: bool,
 }
 
 impl Service {
@@ -118,6 +120,7 @@ impl Service {
     }
 
     fn set_backends(&mut self, backends: Vec<Backend>, settings: &ServiceSettings) {
+        self.is_udp = settings.is_udp;
         self.check_interval = settings
             .backends
             .iter()

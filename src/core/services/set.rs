@@ -316,6 +316,24 @@ impl Services {
         effects.check_backends(backends.map(Backend::id));
     }
 
+    /// Checks a service's backends for a comparison with another node.
+    ///
+    /// That node's clients may have found a UDP port closed, which then fails its checks of any type.
+    /// So this node has to test the port, too.
+    pub(crate) fn repeat_checks(&self, id: ServiceId, effects: &mut Effects) {
+        let udp = self.get(id).filter(|service| service.is_udp);
+        let backends = udp.into_iter().flat_map(Service::backends);
+        for backend in backends.filter(|backend| backend.settings().has_indirect_check) {
+            for (address, _) in backend.targets() {
+                effects.push(Output::SuspectPort {
+                    backend: backend.id(),
+                    address,
+                });
+            }
+        }
+        self.check_now(|service| service == id, effects);
+    }
+
     /// Checks every backend at once. This node isn't ready before all results are there.
     pub(crate) fn start_round(&mut self, effects: &mut Effects) {
         self.list.iter_mut().for_each(Service::start_round);

@@ -732,6 +732,9 @@ impl Driver {
             Output::BackendChanged { backend, change } => {
                 self.report.report_verdict(backend, change, &self.core);
             }
+            Output::SuspectPort { backend, address } => {
+                self.health.checks.report_closed_port(backend, address);
+            }
             Output::RunCheck { check } => self.health.checks.run_now(check),
             Output::CheckBackend { backend } => self.health.checks.check_now(backend),
             Output::PauseHealthChecks { backend, pause } => {

@@ -36,7 +36,7 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
         backends: service
             .backends
             .iter()
-            .map(config::Backend::settings)
+            .map(|backend| backend.settings(service.transport))
             .collect(),
         drain_timeout: service.drain_timeout,
         balance: service.balance,

@@ -25,6 +25,7 @@ use crate::support::reload::tell;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(each_datagram_is_answered_to_its_client_and_a_dead_backend_loses_its_sessions),
     test_fn!(a_closed_port_costs_no_datagram_and_its_backend_is_down_until_it_opens).long(),
+    test_fn!(a_port_that_is_closed_for_all_nodes_moves_no_vip_without_a_health_check).long(),
     test_fn!(at_a_limit_a_new_client_replaces_the_session_that_was_idle_longest).long(),
     test_fn!(sessions_leave_local_ports_for_the_health_checks_and_for_other_services).long(),
     test_fn!(a_datagram_waits_for_the_first_check_of_its_backend).long(),
@@ -477,5 +478,29 @@ fn balance_source_keeps_each_client_on_its_backend_through_a_failover(sandbox: S
         .collect::<io::Result<Vec<u8>>>()?;
     after.reverse();
     assert_eq!(after, before);
+    Ok(())
+}
+
+fn a_port_that_is_closed_for_all_nodes_moves_no_vip_without_a_health_check(
+    sandbox: Sandbox,
+) -> Outcome {
+    let text = format!(
+        "{DEFAULT_CONFIG}[[service]]\nname = 'dns'\nlisten = ['0.0.0.0:53']\nprotocol = 'udp'\n\
+         check = {{ type = 'none' }}\nbackend = [{{ name = 'dns1', address = '192.168.56.11:53' }}]\n"
+    );
+    let cluster = Cluster::of(cluster::with_file(sandbox, text))?;
+    let ha1 = cluster.node("ha1")?;
+    let before = cluster::transitions(ha1)?;
+    let machine = cluster.lab.machine("client")?;
+    let socket = machine
+        .namespace()
+        .within(|| UdpSocket::bind("0.0.0.0:0"))?;
+    cluster.await_all("the backend to be down", |node| {
+        let _ = socket.send_to(b"?", (VIP, 53));
+        node.metric("chinthe_backend_up{service=\"dns\",backend=\"dns1\"}")
+            .is_ok_and(|up| up == Some(0.0))
+    })?;
+    let moves = cluster::transitions(ha1)? - before;
+    assert!(moves < 1.0, "{moves} moves");
     Ok(())
 }
