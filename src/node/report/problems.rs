@@ -563,6 +563,7 @@ impl Search<'_> {
             (backend.is_usable() || !backend.last_resorts().is_empty())
                 && backend.weight() > 0
                 && !backend.last_checks_failed()
+                && !self.refuses_unnoticed(backend)
         });
         // Report a service without a serving backend only once it has a health result: backends
         // that a reload has added may not have been checked yet. Also report it if the proxy turns
@@ -821,8 +822,14 @@ impl Search<'_> {
             {
                 Unusable::Refuses
             }
+            _ if self.refuses_unnoticed(backend) => Unusable::Refuses,
             _ => Unusable::NotTried,
         }
+    }
+
+    /// Whether a backend refuses all clients at a port that its health check doesn't test.
+    fn refuses_unnoticed(&self, backend: &Backend) -> bool {
+        backend.settings().has_indirect_check && self.traffic.is_refusing(backend.id())
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::incidents::RECENT;
 use chinthe_config::Config;
 use chinthe_core::{BackendId, Core, EndpointId, Time, VipId, VipState};
-use chinthe_proxy::{Counters, Streak};
+use chinthe_proxy::{BackendCounters, Counters, Streak};
 use chinthe_wire::member_id;
 
 /// A backend is silent after this many connections in a row without a reply.
@@ -14,6 +14,9 @@ const SILENT_CONNECTIONS: u64 = 10;
 /// To make a backend silent, its unanswered connections must be spread over at least this time.
 /// That excludes a single burst, such as that of a port scanner.
 const SILENT_TIME: Duration = Duration::from_secs(10);
+/// A backend counts as refusing for this long after its last failed connect. Without a further
+/// client, nothing would show its repair.
+const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
 
 /// What the proxy's counters have shown lately.
 #[derive(Debug, Default)]
@@ -28,6 +31,8 @@ pub(crate) struct TrafficWatch {
     shortages: u64,
     /// The addresses of backends that have not replied to their last clients.
     silences: BTreeMap<EndpointId, Silence>,
+    /// The backends to which a connect has ever failed.
+    refusals: BTreeMap<BackendId, Refusals>,
     /// The VIPs whose clients this node served at the last update.
     served: BTreeSet<VipId>,
 }
@@ -47,12 +52,20 @@ impl TrafficWatch {
                 .or_default()
                 .update(*streak, now);
         }
+        self.refusals
+            .retain(|id, _| counters.backends.contains_key(id));
         let occupied_before = std::mem::take(&mut self.occupied);
         for service in &config.services {
             for backend in &service.backends {
                 let Some(counted) = counters.backends.get(&backend.id) else {
                     continue;
                 };
+                if counted.connect_failures.iter().any(|count| *count > 0) {
+                    self.refusals
+                        .entry(backend.id)
+                        .or_default()
+                        .update(counted, now);
+                }
                 if backend
                     .max_connections
                     .is_some_and(|limit| counted.active >= limit as u64)
@@ -80,6 +93,11 @@ impl TrafficWatch {
             served.map(chinthe_core::VipInstance::id).collect(),
         );
         let has_lost_vip = !before.is_subset(&self.served);
+        if has_lost_vip {
+            for refusals in self.refusals.values_mut() {
+                refusals.period = None;
+            }
+        }
         let counting = self
             .silences
             .iter()
@@ -109,6 +127,15 @@ impl TrafficWatch {
             .is_some_and(|(_, since)| *since <= time)
     }
 
+    /// Whether all connects to a backend have failed for a while, however few they were.
+    pub(crate) fn is_refusing(&self, backend: BackendId) -> bool {
+        let period = self
+            .refusals
+            .get(&backend)
+            .and_then(|refusals| refusals.period);
+        period.is_some_and(|period| period.last.since(period.first) >= SILENT_TIME)
+    }
+
     pub(crate) fn is_silent(&self, endpoint: EndpointId) -> bool {
         let period = self
             .silences
@@ -128,12 +155,52 @@ struct Silence {
     period: Option<Period>,
 }
 
-/// A number of unanswered connections, with the times of the first and the last one.
+/// A backend's counters at the last update, and its failed connects since the last successful one.
+#[derive(Debug, Default)]
+struct Refusals {
+    successes: u64,
+    failures: u64,
+    period: Option<Period>,
+}
+
+impl Refusals {
+    fn update(&mut self, counted: &BackendCounters, now: Time) {
+        let failures: u64 = counted.connect_failures.iter().sum();
+        self.period
+            .take_if(|period| now.since(period.last) > REFUSAL_COUNTS_FOR);
+        if counted.connections == self.successes {
+            extend(
+                &mut self.period,
+                failures.saturating_sub(self.failures),
+                now,
+            );
+        } else {
+            self.period = None;
+        }
+        self.successes = counted.connections;
+        self.failures = failures;
+    }
+}
+
+/// A number of unanswered or failed connections, with the times of the first and the last one.
 #[derive(Debug, Clone, Copy)]
 struct Period {
     connections: u64,
     first: Time,
     last: Time,
+}
+
+/// Adds connections to a period, or begins one with them.
+fn extend(period: &mut Option<Period>, connections: u64, now: Time) {
+    if connections > 0 {
+        let period = period.get_or_insert(Period {
+            connections: 0,
+            first: now,
+            last: now,
+        });
+        period.connections += connections;
+        period.last = now;
+    }
 }
 
 impl Silence {
@@ -142,15 +209,7 @@ impl Silence {
             *self = Self::default();
         }
         let connections = streak.connections.saturating_sub(self.streak.connections);
-        if connections > 0 {
-            let period = self.period.get_or_insert(Period {
-                connections: 0,
-                first: now,
-                last: now,
-            });
-            period.connections += connections;
-            period.last = now;
-        }
+        extend(&mut self.period, connections, now);
         self.streak = streak;
     }
 }

@@ -299,6 +299,33 @@ impl Pair {
 }
 
 #[test]
+fn dead_backends_without_a_health_check_stay_an_outage_between_rare_clients() {
+    let unchecked = (
+        "path_check = false",
+        "path_check = false\ncheck.type = 'none'",
+    );
+    let mut pair = Pair::with(&[unchecked]);
+    let connect = |pair: &mut Pair, succeeds: bool| {
+        for name in ["web1", "web2"] {
+            let counted = pair
+                .counters
+                .backends
+                .entry(backend_id("myweb", name))
+                .or_default();
+            counted.connections += u64::from(succeeds);
+            counted.connect_failures[0] += u64::from(!succeeds);
+        }
+        pair.relay("web1", 30, 0, 0);
+        pair.kinds().contains(&"service_without_backend")
+    };
+    let results = [false, false, true, false, false];
+    let is_reported = results.map(|succeeds| connect(&mut pair, succeeds));
+    assert_eq!(is_reported, [false, true, false, false, true]);
+    pair.relay("web1", 35, 0, 0);
+    assert_eq!(pair.kinds(), [""; 0], "no client fails any more");
+}
+
+#[test]
 fn problems_are_sorted_by_urgency() {
     let mut pair = Pair::new();
     pair.check(1, Some(&CheckFailure::Refused));
