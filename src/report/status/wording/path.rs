@@ -130,7 +130,8 @@ pub(crate) fn path_avoided(node: &str, vip: &str) -> Wording {
             "`{vip}` does not return to `{node}`: other nodes could not reach its services there"
         ),
         &format!(
-            "the log has the failed checks; after the repair, `chinthe move {vip} {node}` tries the node again"
+            "the log has the failed checks; after the repair, `chinthe move {vip} {node}` tries the node again. \
+             If `notify` needs more than 30 s to start the program or to move the address, first set `path_check = false`"
         ),
     )
 }
