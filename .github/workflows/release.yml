@@ -29,7 +29,7 @@ jobs:
           sudo tests/install-packages dpkg-dev rpm buildah podman
       # Static, so that the packages also work on systems with an older glibc.
       - name: Build
-        run: config/package/build --static deb rpm image
+        run: config/package/build deb rpm image
       - name: Compare the tag with the version
         if: github.ref_type == 'tag'
         run: test "v$(target/package/chinthe --version | cut -d ' ' -f 2)" = "$GITHUB_REF_NAME"
@@ -44,7 +44,7 @@ jobs:
           cp target/package/*.{deb,rpm,oci.tar} release/
           version=$(target/package/chinthe --version | cut -d ' ' -f 2)
           tar --create --gzip --owner 0 --group 0 --file "release/chinthe-$version.$ARCHITECTURE.tar.gz" \
-            LICENSE-MIT LICENSE-APACHE --directory target/package chinthe chinthe.debug
+            LICENSE-MIT LICENSE-APACHE --directory target/package chinthe
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.architecture }}
