@@ -289,24 +289,24 @@ settings! {
     CLUSTER_SECRET_FILE: PathBuf = "cluster.secret_file", Kind::Path, Default("\"/etc/chinthe/secret\""), Reload,
         "The file with the shared secret: at least 32 bytes, the same on every node, readable by its owner only. The environment variable CHINTHE_SECRET_FILE overrides it.";
     CLUSTER_QUORUM: QuorumKind = "cluster.quorum", Kind::Word(QuorumKind::WORDS, &[]), Default("\"none\""), Restart,
-        "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder (split brain). majority: only with the grants of more than half of the nodes in `[cluster.nodes]`; the smaller side has no holder.";
+        "When a node may hold a virtual IP. none: always; if the network splits, each side has a holder (split brain). majority: only with the votes of more than half of the nodes in `[cluster.nodes]`; the smaller side has no holder.";
     CLUSTER_EXPECTED_NODES: Option<u16> = "cluster.expected_nodes", Kind::Integer(1, MAX_NODES as i64), Commented("3"), Reload,
-        "Not needed. With `quorum = \"majority\"` it has to be the number of nodes in `[cluster.nodes]`.";
+        "You can leave this option out. If it is set with `quorum = \"majority\"`, it has to be the number of nodes in `[cluster.nodes]`.";
     CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";
     CLUSTER_HANG_TIMEOUT: Duration = "cluster.hang_timeout", Kind::Duration(SHORTEST_HANG_TIMEOUT, LONGEST_HANG_TIMEOUT), Default("\"2s\""), Reload,
-        "How long a daemon may be silent while its kernel answers, before its virtual IPs move. A dead machine or a killed daemon is replaced at once. With `quorum = \"majority\"` this is also about the length of a grant, so a dead machine is replaced only after this time.";
+        "How long a daemon may hang on a machine that still answers on the network, before its virtual IPs move. A dead machine or a killed daemon is replaced at once. With `quorum = \"majority\"` this is also about how long a vote stays valid, so a dead machine is replaced only after this time.";
     CLUSTER_NODES: PerNode<IpAddr> = "cluster.nodes", Kind::ByNode(&Kind::Address), Optional("ha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\""), Restart,
-        "Names and addresses of nodes. A node that is not listed uses its hostname, and may join, too. With `quorum = \"majority\"` only the listed nodes vote and hold virtual IPs, and the list changes by one node at a time.";
+        "Names and addresses of nodes. A node that is not listed may join, too, and has its hostname as its name. With `quorum = \"majority\"` only the listed nodes vote and hold virtual IPs, and the list changes by one node at a time.";
 
     ADMIN: Table = "admin", Kind::Table, Optional(""), Reload,
         "The HTTP server for metrics, status and commands.";
     ADMIN_LISTEN: Option<SocketAddr> = "admin.listen", Kind::ListenOrNone, Default("\"127.0.0.1:7781\""), Restart,
-        "Its TCP address; \"\" for none.";
+        "The TCP address of the HTTP server; \"\" for none.";
     ADMIN_SOCKET: Option<PathBuf> = "admin.socket", Kind::PathOrNone, Default("\"/run/chinthe/admin.sock\""), Restart,
-        "Its Unix socket, which local commands use; \"\" for none. The directory is created.";
+        "The Unix socket of the HTTP server, which local commands use; \"\" for none. The directory is created.";
     ADMIN_TOKEN_FILE: Option<PathBuf> = "admin.token_file", Kind::Path, Commented("\"/etc/chinthe/token\""), Restart,
-        "The file with the token that changes over TCP need: at least 16 characters, readable by its owner only. Without a token, changes are accepted on the Unix socket only.";
+        "The file with the token that a client has to send to make changes over TCP, such as a drain: at least 16 characters, readable by its owner only. Without a token, changes are accepted on the Unix socket only.";
     ADMIN_NODE_PORT: Option<u16> = "admin.node_port", Kind::Integer(1024, 65_535), Commented("7781"), Reload,
         "Also listen on this port of each node's own address, for Prometheus and other machines. Unlike 0.0.0.0 in `listen`, it doesn't open the port on the virtual IPs.";
     ADMIN_NODE_ACCESS: Access = "admin.node_access", Kind::Word(Access::WORDS, &[]), Default("\"metrics\""), Reload,
@@ -319,7 +319,7 @@ settings! {
     METRICS: Table = "metrics", Kind::Table, Optional(""), Reload,
         "What `/metrics` contains.";
     METRICS_DETAIL: Detail = "metrics.detail", Kind::Word(Detail::WORDS, &[]), Default("\"full\""), Reload,
-        "Series per backend. full: on every node. holder: on nodes that hold a virtual IP; other nodes only export their health checks. aggregate: none.";
+        "Which nodes export series for each single backend. full: on every node. holder: on nodes that hold a virtual IP; other nodes only export their health checks. aggregate: on no node.";
     METRICS_HAPROXY_COMPAT: bool = "metrics.haproxy_compat", Kind::Flag, Default("false"), Reload,
         "Also export haproxy_* metrics, for dashboards and alerts made for HAProxy.";
     METRICS_KEEPALIVED_COMPAT: bool = "metrics.keepalived_compat", Kind::Flag, Default("false"), Reload,
@@ -328,7 +328,7 @@ settings! {
     LOG: Table = "log", Kind::Table, Optional(""), Reload,
         "Where the connection logs of the services go.";
     LOG_SYSLOG: Option<SocketAddr> = "log.syslog", Kind::Syslog, Commented("\"udp://10.0.0.9:514\""), Restart,
-        "A syslog server that gets them (RFC 5424). Default: the daemon's log.";
+        "A syslog server that gets the connection logs (RFC 5424). Default: the daemon's log.";
     LOG_FACILITY: Facility = "log.facility", Kind::Word(Facility::WORDS, &[]), Default("\"local0\""), Restart,
         "The facility of the messages to `syslog`.";
 
@@ -344,7 +344,7 @@ settings! {
         "The TCP congestion control of the proxy's sockets. Connections to backends have it only if net.ipv4.tcp_allowed_congestion_control lists it. Default: the kernel's.";
 
     CHECK: Tables = "check", Kind::Tables, Optional(""), Reload,
-        "A command that runs repeatedly; exit status 0 is success. Or a process, an interface or a file that is watched. Or a request to a server: it takes `type` with its options from `service.check`, and asks 127.0.0.1 unless it has an `address`. `passes_on` fits all of them. keepalived: `vrrp_script`, `track_process`, `track_interface`, `track_file`.";
+        "A test that each node runs for itself, and that a virtual IP can list in `track`. It runs a command repeatedly (exit status 0 is success), or watches a process, an interface or a file, or sends a request to a server. For a request, set `type` and its options as in `service.check`; the request goes to 127.0.0.1 unless you set `address`. Each kind can have `passes_on`. keepalived: `vrrp_script`, `track_process`, `track_interface`, `track_file`.";
     CHECK_NAME: String = "check.name", Kind::Name, Required("\"chk_disk\""), Reload,
         "The name that `track` refers to.";
     CHECK_COMMAND: Vec<String> = "check.command", Kind::NonEmpty(&Kind::Text), Optional("[\"/usr/local/bin/disk-ok\"]"), Reload,
@@ -352,9 +352,9 @@ settings! {
     CHECK_PROCESS: Option<String> = "check.process", Kind::Text, Commented("\"patroni\""), Reload,
         "Instead of `command`: the check succeeds while a program or script of this name runs. The kernel stores the first 15 bytes of a name.";
     CHECK_INTERFACE: Option<String> = "check.interface", Kind::Interface, Commented("\"eth2\""), Reload,
-        "Instead of `command` and its times: the check succeeds while this interface is up and has a carrier.";
+        "Instead of `command`, and without options such as `interval`: the check succeeds while this interface is up and has a carrier.";
     CHECK_FILE: Option<PathBuf> = "check.file", Kind::Path, Commented("\"/etc/chinthe/priority\""), Reload,
-        "Instead of `command` and its times: the number in this file, multiplied by the weight in `track`, is added to the priority. The node can't hold the virtual IP if the product is -254 or less, or if the weight is 0 and the number is not. A missing file counts as 0.";
+        "Instead of `command`, and without options such as `interval`: the number in this file, multiplied by the weight in `track`, is added to the priority. The node can't hold the virtual IP if the product is -254 or less, or if the weight is 0 and the number is not 0. A missing file counts as 0.";
     CHECK_INTERVAL: Duration = "check.interval", INTERVAL, Default("\"2s\""), Reload,
         "The time from the end of one run to the start of the next.";
     CHECK_TIMEOUT: Option<Duration> = "check.timeout", INTERVAL, Commented("\"2s\""), Reload,
@@ -379,11 +379,11 @@ settings! {
     VIP_SPREAD_BY: SpreadBy = "vip.spread_by", Kind::Word(SpreadBy::WORDS, &[]), Default("\"connection\""), Reload,
         "What selects the node with `active = \"all\"`. connection: the client's address and port. source: its address alone, so that one node sees all connections of a client.";
     VIP_ANNOUNCE: Announce = "vip.announce", Kind::Word(Announce::WORDS, &[]), Default("\"arp\""), Reload,
-        "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: a node that serves it has it on the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
+        "How clients find the virtual IP. arp: by ARP or neighbour discovery on `interface`. route: each node that serves the virtual IP adds it to the interface chinthe0, and BIRD or FRR announces it. The nodes may then be in different subnets, and need port 7782/udp.";
     VIP_PRIORITY: PerNode<u8> = "vip.priority", Kind::PerNode(&Kind::Integer(1, 255)), Default("100"), Reload,
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
     VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
-        "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect the holder.";
+        "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect that the holder has failed.";
     VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";
     VIP_PREEMPT_DELAY: PerNode<Duration> = "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,
@@ -393,9 +393,9 @@ settings! {
     VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS, &[]), Default("\"address\""), Reload,
         "Which node holds the virtual IP if several have the same priority. address: the one with the highest address. spread: virtual IPs are distributed evenly among these nodes.";
     VIP_PROBE: ProbeMethod = "vip.probe", Kind::Word(ProbeMethod::WORDS, &[]), Default("\"address\""), Reload,
-        "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting until every lease has expired, which takes 6.55 s with the default `cluster.hang_timeout` and 4.85 s with 250ms (a node that receives no other one: at least 16 `interval`s); for networks that don't answer ARP.";
+        "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting until the address's lifetime on the holder must have expired, which takes 6.55 s with the default `cluster.hang_timeout` and 4.85 s with 250ms (at least 16 advertisement intervals on a node that receives messages from no other node). Use none on networks that don't answer ARP.";
     VIP_GROUP: Option<String> = "vip.group", Kind::Name, Commented("\"web\""), Reload,
-        "Virtual IPs of the same group are held by the same node. Each tracks what any of them tracks. The first one by name sets `priority` and the options of `preempt` for all. keepalived: `vrrp_sync_group`.";
+        "Virtual IPs of the same group are held by the same node. An entry in the `track` of one of them applies to all. The whole group uses the `priority` and the preemption options of the virtual IP whose name sorts first. keepalived: `vrrp_sync_group`.";
     VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
         "Services and checks that change the priority.";
     VIP_TRACK_SERVICE: Option<String> = "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,
@@ -403,13 +403,13 @@ settings! {
     VIP_TRACK_CHECK: Option<String> = "vip.track.check", Kind::Name, Commented("\"chk_disk\""), Reload,
         "Instead of `service`: a `[[check]]`. It is healthy while it succeeds.";
     VIP_TRACK_WEIGHT: i16 = "vip.track.weight", Kind::Integer(-254, 254), Default("0"), Reload,
-        "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which it is not healthy can't hold the virtual IP.";
+        "Above 0: added to the priority while healthy. Below 0: subtracted while not healthy. 0: a node on which the tracked service or check is not healthy can't hold the virtual IP.";
     VIP_TRACK_REVERSE: bool = "vip.track.reverse", Kind::Flag, Default("false"), Reload,
-        "Swap healthy and not healthy.";
+        "Invert the result: the tracked service or check counts as healthy while it fails.";
     VIP_LOCAL_PORTS: Vec<u16> = "vip.local_ports", Kind::List(&Kind::Integer(1, 65535)), Commented("[80, 443]"), Reload,
         "TCP ports of programs on the nodes that may serve on several nodes at once, such as nginx or haproxy. Their connections continue on the old node after a planned move. Those of all other local programs get a reset. Never list a broker or a database.";
     VIP_PATH_CHECK: bool = "vip.path_check", Kind::Flag, Default("true"), Reload,
-        "Other nodes connect to `local_ports` as clients do. A node that they don't reach hands the virtual IP over, or loses its share. Set it to false if a firewall admits clients but not nodes.";
+        "Other nodes connect to `local_ports` as clients do. A node that they don't reach hands the virtual IP over, or with `active = \"all\"` gets no new clients. Set it to false if a firewall admits clients but not nodes.";
     VIP_DRAIN_TIMEOUT: Duration = "vip.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
         "How long the connections at `local_ports` continue on the old node after a planned move. A service has its own `drain_timeout`.";
     VIP_ROUTES: Tables = "vip.routes", Kind::Rows, Commented("[{ to = \"default\", via = \"192.168.56.1\" }]"), Reload,
@@ -423,7 +423,7 @@ settings! {
     VIP_NOTIFY: Vec<String> = "vip.notify", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-change\"]"), Reload,
         "A program with its arguments that runs when the state of the virtual IP changes on this node. It gets four more arguments, as from keepalived: INSTANCE, the name, MASTER or BACKUP or FAULT, and the priority.";
     VIP_NOTIFY_MASTER: Vec<String> = "vip.notify_master", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/attach-address\"]"), Reload,
-        "A command that runs when this node has acquired the virtual IP. It gets no more arguments, like the next three.";
+        "A command that runs when this node has acquired the virtual IP. Unlike with `notify`, no arguments are appended. The same holds for `notify_backup`, `notify_fault` and `notify_stop`.";
     VIP_NOTIFY_BACKUP: Vec<String> = "vip.notify_backup", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-backup\"]"), Reload,
         "A command that runs when this node becomes a backup.";
     VIP_NOTIFY_FAULT: Vec<String> = "vip.notify_fault", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-fault\"]"), Reload,
@@ -431,7 +431,7 @@ settings! {
     VIP_NOTIFY_STOP: Vec<String> = "vip.notify_stop", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-stop\"]"), Reload,
         "A command that runs instead of `notify_fault` when a holder or backup stops.";
     VIP_NOTIFY_TIMEOUT: Duration = "vip.notify_timeout", INTERVAL, Default("\"60s\""), Reload,
-        "Each of these commands is killed after this time.";
+        "Each notify command is killed after this time.";
     VIP_VRRP: Table = "vip.vrrp", Kind::Inline, Commented(""), Reload,
         "For a migration with `chinthe adopt`: the virtual router of keepalived that has this address. The holder sends VRRP advertisements with priority 255 for it, so that keepalived stays BACKUP. Remove it when keepalived is stopped on all nodes.";
     VIP_VRRP_VRID: u8 = "vip.vrrp.vrid", Kind::Integer(1, 255), Required("101"), Reload,
@@ -443,7 +443,7 @@ settings! {
     VIP_VRRP_MODE: VrrpMode = "vip.vrrp.mode", Kind::Word(VrrpMode::WORDS, &[]), Default("\"multicast\""), Reload,
         "How advertisements are sent.";
     VIP_VRRP_PEERS: Vec<IpAddr> = "vip.vrrp.peers", Kind::NonEmpty(&Kind::Address), Commented("[\"192.168.56.21\", \"192.168.56.22\"]"), Reload,
-        "unicast: the addresses of all keepalived nodes.";
+        "With `mode = \"unicast\"`: the addresses of all keepalived nodes.";
     VIP_VRRP_ADVERTISEMENT_INTERVAL: Duration = "vip.vrrp.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, Duration::from_secs(255)), Default("\"1s\""), Reload,
         "keepalived's `advert_int`.";
     VIP_VRRP_ADDRESSES: Vec<IpAddr> = "vip.vrrp.addresses", Kind::NonEmpty(&Kind::Address), Commented("[\"fe80::69\", \"2001:db8::69\"]"), Reload,
@@ -458,7 +458,7 @@ settings! {
     SERVICE_ENABLED: bool = "service.enabled", Kind::Flag, Default("true"), Reload,
         "Whether clients are served. With false, the status shows only the name, and entries of `track` for the service have no effect.";
     SERVICE_LISTEN: Vec<Ports> = "service.listen", Kind::NonEmpty(&Kind::Listen), Required("[\"0.0.0.0:80\"]"), Reload,
-        "Addresses and ports for clients, or ranges of ports: \"0.0.0.0:8000-8099\". Every node listens on them, also without a virtual IP.";
+        "Addresses and ports for clients, or ranges of ports: \"0.0.0.0:8000-8099\". Every node listens on them, also while it holds no virtual IP.";
     SERVICE_KEEP_PORT: bool = "service.keep_port", Kind::Flag, Default("false"), Reload,
         "Send each client to the same port of the backend that it has used in `listen`. The port in the backend's `address` is then only for health checks.";
     SERVICE_SHARE_PORT: Option<bool> = "service.share_port", Kind::Flag, Commented("true"), Reload,
@@ -468,31 +468,31 @@ settings! {
     SERVICE_REPLIES: bool = "service.replies", Kind::Flag, Default("true"), Reload,
         "Whether the backends reply to their clients. The status reports a backend that has sent nothing to the last 10 clients. Set it to false for a protocol without replies, such as syslog.";
     SERVICE_PROTOCOL: Transport = "service.protocol", Kind::Word(Transport::WORDS, &[]), Default("\"tcp\""), Reload,
-        "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when none has passed for `timeout.client` or `timeout.server`.";
+        "What clients speak. udp: the datagrams of one client address and port are a session, which counts as a connection. It ends when no datagram has passed for `timeout.client` or `timeout.server`.";
     SERVICE_FORWARD: Forward = "service.forward", Kind::Word(Forward::WORDS, &[]), Default("\"proxy\""), Reload,
-        "Who forwards the connections. proxy: this program. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
+        "Who forwards the connections. proxy: chinthe's own proxy. kernel: the kernel, only for TCP. Then connections through a virtual IP continue when a node dies, and backends see the virtual IP as their client. A change ends the service's open connections.";
     SERVICE_BALANCE: Balance = "service.balance", Kind::Word(Balance::WORDS, &["hash"]), Default("\"roundrobin\""), Reload,
-        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight; each address of a name counts on its own. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the better one of two random backends.";
+        "How connections are distributed. roundrobin: in turn, by weight. leastconn: to the backend with the fewest open connections for its weight; each address of a backend's host name counts separately. source: those of one client address to the same backend, on every node. first: to the first backend in the file that is up and has not reached its `max_connections`, also if it has just refused a connection. random: to the better one of two random backends.";
     SERVICE_MAX_CONNECTIONS: Option<usize> = "service.max_connections", CONNECTIONS, Commented("10000"), Reload,
         "The number of client connections of this service that may be open on a node at the same time. Further clients wait.";
     SERVICE_MAX_CONNECTIONS_PER_SOURCE: Option<usize> = "service.max_connections_per_source", CONNECTIONS, Commented("100"), Reload,
-        "The number of these connections that one client address may have, or one IPv6 network of 64 bits. Further ones are reset. Default: no limit.";
+        "The number of open connections to this service that one IPv4 address or one IPv6 /64 network may have. Further ones are reset. Default: no limit.";
     SERVICE_MAX_RATE_PER_SOURCE: Option<usize> = "service.max_rate_per_source", CONNECTIONS, Commented("50"), Reload,
         "The number of new client connections per second from one IPv4 address or one IPv6 /64 network. Further ones are refused.";
     SERVICE_WHEN_BACKEND_DOWN: OpenConnections = "service.when_backend_down", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
-        "What happens to open connections when their backend goes down or into maintenance, or when a reload or a lookup removes its address. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
+        "What happens to open connections when their backend goes down or into maintenance, or when a reload or a DNS lookup removes its address. keep: they continue as long as they can. close: they are closed, for databases whose primary changes.";
     SERVICE_WHEN_BACKEND_RETURNS: OpenConnections = "service.when_backend_returns", Kind::Word(OpenConnections::WORDS, &[]), Default("\"keep\""), Reload,
-        "What happens to open connections to a `backup` when another backend replaces it again. keep: they continue. close: they are closed, so that a database has one writer.";
+        "What happens to open connections to a `backup` server when a backend that is preferred to it is up again. keep: they continue. close: they are closed, so that a database has one writer.";
     SERVICE_ALLOW: Vec<IpNet> = "service.allow", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.0/8\", \"192.0.2.7\"]"), Reload,
         "The addresses and networks of the clients that are served. Others are refused. Default: all clients.";
     SERVICE_DENY: Vec<IpNet> = "service.deny", Kind::NonEmpty(&Kind::Network), Commented("[\"10.9.0.0/16\"]"), Reload,
         "The addresses and networks of clients that are refused, also if `allow` has them.";
     SERVICE_ACCEPT_PROXY: Vec<IpNet> = "service.accept_proxy", Kind::NonEmpty(&Kind::Network), Commented("[\"10.0.0.5\"]"), Reload,
-        "The addresses and networks of proxies in front of this service. Their connections must begin with a header of the PROXY protocol, v1 or v2. The client's address in the header counts for all other options. Headers of other senders are not read.";
+        "The addresses and networks of proxies in front of this service. Their connections must begin with a header of the PROXY protocol, v1 or v2. The client's address in the header is used for access rules, limits, balancing and logs. Headers of other senders are not read.";
     SERVICE_SEND_PROXY: Option<ProxyHeader> = "service.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v2\""), Reload,
-        "Begin each connection to a backend with a header of the PROXY protocol, so that the backend learns the client's address. The backend has to expect it. Health checks that send something, too, unless they have a `port` of their own. v1: text. v2: binary.";
+        "Begin each connection to a backend with a header of the PROXY protocol, so that the backend learns the client's address. The backend has to expect it. Health checks that send data also begin with the header, unless they have a `port` of their own. v1: text. v2: binary.";
     SERVICE_KEEPALIVE: Duration = "service.keepalive", Kind::OrOff(&Kind::Duration(Duration::from_secs(1), NEVER)), Default("\"60s\""), Reload,
-        "After this time without data, TCP asks clients and backends whether they are still there. After twice this time, the connections of those that have disappeared are closed. Has no effect where `timeout` is shorter.";
+        "After this time without data, TCP keepalive probes are sent to the client and the backend. After twice this time, the connections of those that have disappeared are closed. Has no effect where `timeout` is shorter.";
     SERVICE_DRAIN_TIMEOUT: Duration = "service.drain_timeout", Kind::Duration(Duration::ZERO, NEVER), Default("\"5m\""), Reload,
         "When a virtual IP moves to another node as planned, its open connections continue on the old node for this time. If that node stops: for 30 s at most.";
     SERVICE_LOG: ConnectionLog = "service.log", Kind::Word(ConnectionLog::WORDS, &[]), Default("\"none\""), Reload,
@@ -500,15 +500,15 @@ settings! {
     SERVICE_TIMEOUT: Table = "service.timeout", Kind::Inline, Optional(""), Reload,
         "Timeouts, with HAProxy's meaning. With `forward = \"kernel\"`, `client` and `server` count only if one of them differs from its default, and only for half-closed connections.";
     SERVICE_TIMEOUT_CONNECT: Duration = "service.timeout.connect", TIMEOUT, Default("\"5s\""), Reload,
-        "For one attempt to connect to a backend. If all backends that a client may get refuse, the attempts are repeated for this time in total. If another backend could replace them, they are repeated until the health check has had the time to decide.";
+        "The timeout of one attempt to connect to a backend. If all backends that a client may get refuse the connection, the proxy retries for this time in total. If another backend, such as a `backup`, could replace them, the proxy retries until the health check has had the time to mark them as down.";
     SERVICE_TIMEOUT_CLIENT: Duration = "service.timeout.client", TIMEOUT, Default("\"50s\""), Reload,
-        "Inactivity while the proxy waits for the client.";
+        "How long a connection may be idle while the proxy waits for the client.";
     SERVICE_TIMEOUT_SERVER: Duration = "service.timeout.server", TIMEOUT, Default("\"50s\""), Reload,
-        "Inactivity while the proxy waits for the backend.";
+        "How long a connection may be idle while the proxy waits for the backend.";
     SERVICE_TIMEOUT_QUEUE: Duration = "service.timeout.queue", TIMEOUT, Default("\"5s\""), Reload,
         "How long clients wait while the backends are full, drained or not checked yet. A service closes new clients at once if all its backends are down, or if it has had no usable one for this time.";
     SERVICE_TIMEOUT_CHECK: Option<Duration> = "service.timeout.check", INTERVAL, Commented("\"2s\""), Reload,
-        "For a health check without a `timeout` of its own. Default: the check's `interval`.";
+        "The timeout of a health check that has no `timeout` of its own. Default: the check's `interval`.";
     SERVICE_CHECK: Table = "service.check", Kind::Inline, Optional(""), Reload,
         "The health check of the backends.";
     SERVICE_CHECK_TYPE: CheckType = "service.check.type", Kind::Word(CheckType::WORDS, &[]), Default("\"tcp\""), Reload,
@@ -532,9 +532,9 @@ settings! {
     SERVICE_CHECK_BODY: Option<String> = "service.check.body", Kind::Text, Commented("\"ready\""), Reload,
         "http: a regular expression that must match a part of the answer's body.";
     SERVICE_CHECK_MAX_BYTES: Option<usize> = "service.check.max_bytes", Kind::Integer(1024, 16_777_216), Commented("1048576"), Reload,
-        "tcp, http: how many bytes of an answer are compared, with the header of HTTP. Default: 65536 for HTTP without `strict`, else 16384.";
+        "tcp, http: how many bytes of an answer are compared, including the HTTP headers. Default: 65536 for HTTP without `strict`, else 16384.";
     SERVICE_CHECK_STRICT: Option<bool> = "service.check.strict", Kind::Flag, Commented("true"), Reload,
-        "Read answers as HAProxy does. Malformed HTTP fails the check. An agent's share is rounded down to a whole weight of at most 256, so 50% of the weight 1 is 0. Default: false.";
+        "Read answers as HAProxy does. Malformed HTTP fails the check. A percentage that an agent reports is rounded down to a whole weight of at most 256, so 50% of the weight 1 is 0. Default: false.";
     SERVICE_CHECK_TLS: Option<bool> = "service.check.tls", Kind::Flag, Commented("true"), Reload,
         "Speak TLS 1.2 or 1.3: from the first byte, or with mysql and postgres after their request for it. The server's certificate is not verified. Default: false.";
     SERVICE_CHECK_SERVER_NAME: Option<String> = "service.check.server_name", Kind::Text, Commented("\"www.example.net\""), Reload,
@@ -546,13 +546,13 @@ settings! {
     SERVICE_CHECK_KEY_FILE: Option<PathBuf> = "service.check.key_file", Kind::Path, Commented("\"/etc/chinthe/client-key.pem\""), Reload,
         "The PEM file with the private key of the client certificate. Default: `certificate_file`.";
     SERVICE_CHECK_SEND_PROXY: Option<CheckHeader> = "service.check.send_proxy", Kind::Word(CheckHeader::WORDS, &[]), Commented("\"v1\""), Reload,
-        "The PROXY header with which the check begins. Default: the backend's, if the check is more than a TCP handshake and has no `address` or `port`.";
+        "The PROXY header with which the check begins. Default: the same header as for the backend's clients, if the check is more than a TCP handshake and has no `address` or `port`.";
     SERVICE_CHECK_STEPS: Tables = "service.check.steps", Kind::Rows, Commented("[{ expect = \"^220 \" }, { send = \"QUIT\\r\\n\" }]"), Reload,
-        "tcp, udp: a conversation instead of the connection alone. http: what follows the request and `status`. The steps follow one after the other.";
+        "Data to send and replies to expect, in this order, like HAProxy's `tcp-check`. With the types tcp and udp, the steps are the whole check. With http, they run after the request and the test of `status`.";
     SERVICE_CHECK_STEPS_CONNECT: Option<u16> = "service.check.steps.connect", Kind::Integer(1, 65_535), Commented("8443"), Reload,
         "Close the connection, and open one to this port.";
     SERVICE_CHECK_STEPS_TLS: Option<bool> = "service.check.steps.tls", Kind::Flag, Commented("true"), Reload,
-        "Beside `connect`: speak TLS on the new connection. Default: false.";
+        "In a step with `connect`: speak TLS on the new connection. Default: false.";
     SERVICE_CHECK_STEPS_SEND: Option<String> = "service.check.steps.send", Kind::Text, Commented("\"PING\\r\\n\""), Reload,
         "Send this text.";
     SERVICE_CHECK_STEPS_SEND_HEX: Option<String> = "service.check.steps.send_hex", Kind::Text, Commented("\"0a 00 ff\""), Reload,
@@ -562,21 +562,21 @@ settings! {
     SERVICE_CHECK_STEPS_EXPECT_HEX: Option<String> = "service.check.steps.expect_hex", Kind::Text, Commented("\"4a 00\""), Reload,
         "Wait until the backend has sent these bytes.";
     SERVICE_CHECK_STEPS_EXPECT_STATUS: Option<String> = "service.check.steps.expect_status", Kind::Text, Commented("\"200,204\""), Reload,
-        "The answer is HTTP, with one of these status codes.";
+        "Expect an HTTP response with one of these status codes.";
     SERVICE_CHECK_STEPS_EXPECT_HEADER: Option<String> = "service.check.steps.expect_header", Kind::Text, Commented("\"X-Role\""), Reload,
-        "The answer is HTTP, and this regular expression matches the whole name of a header, in any case.";
+        "Expect an HTTP response with a header whose whole name matches this regular expression, ignoring case.";
     SERVICE_CHECK_STEPS_VALUE: Option<String> = "service.check.steps.value", Kind::Text, Commented("\"^primary$\""), Reload,
-        "Beside `expect_header`: a regular expression that must match a part of the header's value.";
+        "In a step with `expect_header`: a regular expression that must match a part of the header's value.";
     SERVICE_CHECK_STEPS_LIST: Option<bool> = "service.check.steps.list", Kind::Flag, Commented("true"), Reload,
-        "Beside `value`: the header is a list with commas, and one of its items must match. Default: false.";
+        "In a step with `value`: the header is a list with commas, and one of its items must match. Default: false.";
     SERVICE_CHECK_STEPS_EXPECT_BODY: Option<String> = "service.check.steps.expect_body", Kind::Text, Commented("\"ready\""), Reload,
-        "The answer is HTTP, and this regular expression matches a part of its body.";
+        "Expect an HTTP response in whose body this regular expression finds a match.";
     SERVICE_CHECK_STEPS_NEGATE: Option<bool> = "service.check.steps.negate", Kind::Flag, Commented("true"), Reload,
-        "Beside an expectation: the check fails if it matches. Without `min_bytes`, the check waits for the end of the body, or else of the connection. Default: false.";
+        "In a step that expects something: the check fails if the reply matches. Without `min_bytes`, the check waits for the end of the body, or else of the connection. Default: false.";
     SERVICE_CHECK_STEPS_MIN_BYTES: Option<usize> = "service.check.steps.min_bytes", Kind::Integer(1, 16_384), Commented("4"), Reload,
-        "Beside `expect`, `expect_hex` or `expect_body`: decide as soon as this many bytes have arrived, and not before.";
+        "In a step with `expect`, `expect_hex` or `expect_body`: decide as soon as this many bytes have arrived, and not before.";
     SERVICE_CHECK_USER: Option<String> = "service.check.user", Kind::Text, Commented("\"chinthe\""), Reload,
-        "mysql, postgres: log in as this user, without a password. Default: `postgres`; for mysql a refused login is enough.";
+        "mysql, postgres: log in as this user, without a password. Default: `postgres`; a mysql check without a user also succeeds if the server refuses the login.";
     SERVICE_CHECK_DATABASE: Option<String> = "service.check.database", Kind::Text, Commented("\"shop\""), Reload,
         "mysql, postgres: the database that a server must open if it accepts the user. Default: none.";
     SERVICE_CHECK_LOGIN: Option<MysqlLogin> = "service.check.login", Kind::Word(MysqlLogin::WORDS, &[]), Commented("\"post-41\""), Reload,
@@ -584,7 +584,7 @@ settings! {
     SERVICE_CHECK_COMMAND: Vec<String> = "service.check.command", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/backend-ok\"]"), Reload,
         "exec: the program and its arguments. The environment has CHINTHE_SERVICE, CHINTHE_BACKEND, CHINTHE_ADDRESS and CHINTHE_PORT, and the same values as HAPROXY_PROXY_NAME, HAPROXY_SERVER_NAME, HAPROXY_SERVER_ADDR and HAPROXY_SERVER_PORT.";
     SERVICE_CHECK_AGENT_PORT: Option<u16> = "service.check.agent_port", Kind::Integer(1, 65_535), Commented("8009"), Reload,
-        "The port of an agent that is asked in addition to a check of any type.";
+        "The port of an agent, as for HAProxy's `agent-check`. The agent is asked for the backend's state in addition to a check of any type.";
     SERVICE_CHECK_AGENT_ADDRESS: Option<IpAddr> = "service.check.agent_address", Kind::Address, Commented("\"192.168.57.11\""), Reload,
         "The agent's address. Default: the backend's own.";
     SERVICE_CHECK_AGENT_SEND: Option<String> = "service.check.agent_send", Kind::Text, Commented("\"web1\\n\""), Reload,
@@ -618,13 +618,13 @@ settings! {
     SERVICE_BACKEND_ADDRESS: Endpoint = "service.backend.address", Kind::Endpoint(None), Required("\"192.168.56.11:80\""), Reload,
         "Host and port. All addresses of a host name are used. A name that begins with `_` and has no port is that of SRV records: \"_postgresql._tcp.example.net\". The daemon starts even if the lookup fails.";
     SERVICE_BACKEND_FAMILY: Family = "service.backend.family", Kind::Word(Family::WORDS, &[]), Default("\"any\""), Reload,
-        "Limits a name to its \"ipv4\" or \"ipv6\" addresses. With \"prefer-ipv4\" or \"prefer-ipv6\", a host that has no such address is used at its other ones. HAProxy: `ipv4@`, `resolve-prefer`.";
+        "Use only the \"ipv4\" or only the \"ipv6\" addresses of the backend's host name. With \"prefer-ipv4\" or \"prefer-ipv6\", the addresses of the other IP version are used if the name has none of the preferred one. HAProxy: `ipv4@`, `resolve-prefer`.";
     SERVICE_BACKEND_WEIGHT: u16 = "service.backend.weight", Kind::Integer(0, 256), Default("1"), Reload,
         "The backend's share of new connections relative to the other weights. 0: none.";
     SERVICE_BACKEND_BACKUP: bool = "service.backend.backup", Kind::Flag, Default("false"), Reload,
-        "Use it only while all other backends are down or take no new connections, as after `drain`. A failed connection is not enough. Of several such backends, the first one in the file is used.";
+        "Use this backend only while all other backends are down or take no new connections, as after `drain`. A failed connection to another backend is not enough: its health check has to mark it as down. Of several such backends, the first one in the file is used.";
     SERVICE_BACKEND_MAX_CONNECTIONS: Option<usize> = "service.backend.max_connections", CONNECTIONS, Commented("100"), Reload,
-        "The number of connections that a node opens to the backend; with a name, to each of its addresses. When all backends that a client may get have reached their limits, it waits for up to `timeout.queue`. Default: no limit.";
+        "The number of connections that each node may have open to the backend; with a host name, to each of its addresses. When all backends that a client may get have reached their limits, the client waits for up to `timeout.queue`. Default: no limit.";
     SERVICE_BACKEND_SEND_PROXY: Option<ProxyHeader> = "service.backend.send_proxy", Kind::Word(ProxyHeader::WORDS, &[]), Commented("\"v1\""), Reload,
         "The service's `send_proxy` for this backend alone.";
     SERVICE_BACKEND_CHECK: Table = "service.backend.check", Kind::Override("service.check"), Commented("{ port = 8008 }"), Reload,
