@@ -393,7 +393,7 @@ settings! {
     VIP_PLACEMENT: Placement = "vip.placement", Kind::Word(Placement::WORDS, &[]), Default("\"address\""), Reload,
         "Which node holds the virtual IP if several have the same priority. address: the one with the highest address. spread: virtual IPs are distributed evenly among these nodes.";
     VIP_PROBE: ProbeMethod = "vip.probe", Kind::Word(ProbeMethod::WORDS, &[]), Default("\"address\""), Reload,
-        "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting until the address's lifetime on the holder must have expired, which takes 6.55 s with the default `cluster.hang_timeout` and 4.85 s with 250ms (at least 16 advertisement intervals on a node that receives messages from no other node). Use none on networks that don't answer ARP.";
+        "How a node makes sure that the address of a silent holder is free. address: by ARP or neighbour discovery. none: by waiting until the address's lifetime on the holder must have expired, which takes 6.55 s with the default `cluster.hang_timeout` and 4.85 s with 250ms. Use none on networks that don't answer ARP.";
     VIP_GROUP: Option<String> = "vip.group", Kind::Name, Commented("\"web\""), Reload,
         "Virtual IPs of the same group are held by the same node. An entry in the `track` of one of them applies to all. The whole group uses the `priority` and the preemption options of the virtual IP whose name sorts first. keepalived: `vrrp_sync_group`.";
     VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
