@@ -166,7 +166,7 @@ fn the_example_file_is_generated_from_the_table_of_options() {
         let fresh = std::env::temp_dir().join("chinthe-example.toml");
         std::fs::write(&fresh, example()).expect("the temp directory takes a file");
         panic!(
-            "config/example.toml is out of date; {} is fresh",
+            "config/example.toml is out of date; to update it: cp {} config/example.toml",
             fresh.display()
         );
     }

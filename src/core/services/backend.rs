@@ -385,7 +385,8 @@ impl Backend {
         self.endpoints.iter().all(Endpoint::has_failed)
     }
 
-    /// Whether the backend receives new connections.
+    /// Whether the backend is healthy and not drained. It still gets no clients with a weight of 0,
+    /// or as a backup while another backend serves.
     pub fn is_usable(&self) -> bool {
         self.admin == AdminState::Ready && self.endpoints.iter().any(Endpoint::is_used)
     }

@@ -552,6 +552,7 @@ impl Search<'_> {
                 has_backend_elsewhere |= self.in_backend(service, configured, backend);
             }
         }
+        // A node that waits beside a replica is meant to have no backend, so the rest doesn't apply.
         if has_backend_elsewhere && !self.gets_clients(configured) {
             return;
         }
