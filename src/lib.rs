@@ -1,4 +1,4 @@
-//! chinthe: one daemon in place of keepalived and haproxy, for any number of nodes.
+//! chinthe: one daemon in place of keepalived and haproxy, for up to 64 nodes.
 //!
 //! This crate has the commands. `src/README.md` has the map of all crates.
 
