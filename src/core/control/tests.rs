@@ -513,6 +513,8 @@ fn new_daemon(json: &str, settings: Settings, now: Time) -> TestNode {
 fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
     let mut old = old_daemon();
     let json = serde_json::to_string_pretty(&old.core.save(old.now)).expect("JSON has all types");
+    // A release stores this output in `tests/versions`.
+    println!("{json}");
     let changed = Settings {
         voters: Some(Voters::from_iter([MemberId(1)])),
         ..settings(50, &["web3", "web2", "web1"], &["disk"])
@@ -525,6 +527,40 @@ fn a_new_daemon_keeps_the_vip_and_all_results_and_applies_its_own_settings() {
     assert_eq!(
         (new.priority(), new.core.vips()[0].term()),
         (42, old.core.vips()[0].term())
+    );
+}
+
+/// The JSON pointers of the values in `old` that `new` doesn't have.
+fn lost_values(path: &str, old: &serde_json::Value, new: &serde_json::Value) -> Vec<String> {
+    let below =
+        |key: &dyn ToString, old| lost_values(&format!("{path}/{}", key.to_string()), old, new);
+    match old {
+        serde_json::Value::Object(fields) => fields
+            .iter()
+            .flat_map(|(key, old)| below(key, old))
+            .collect(),
+        serde_json::Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .flat_map(|(n, old)| below(&n, old))
+            .collect(),
+        value if new.pointer(path) == Some(value) => Vec::new(),
+        _lost => vec![path.to_owned()],
+    }
+}
+
+/// A field that was renamed would silently get its default. `#[serde(rename)]` keeps the old name.
+#[test]
+fn the_saved_state_of_version_0_6_0_is_read_without_loss() {
+    let json = include_str!("../../../tests/versions/0.6.0/saved.json");
+    let state: SavedState = serde_json::from_str(json).expect("a saved state");
+    let old = json.parse().expect("JSON");
+    let read = serde_json::to_value(state).expect("JSON has all types");
+    assert_eq!(lost_values("", &old, &read), [""; 0]);
+    let new = new_daemon(json, saved_settings(), Time::ZERO + Duration::from_secs(5));
+    assert_eq!(
+        (new.verdicts(), new.priority()),
+        (vec![Verdict::Up, Verdict::Down], 93)
     );
 }
 
