@@ -358,8 +358,8 @@ fn write_new(
             .open(&path)?;
         fchown(
             &file,
-            owner.map(|(user, _)| user),
-            owner.map(|(_, group)| group),
+            owner.map(|owner| owner.user),
+            owner.map(|owner| owner.group),
         )
         // The daemon's user has to read the configuration, regardless of the umask.
         .and_then(|()| file.set_permissions(fs::Permissions::from_mode(mode)))

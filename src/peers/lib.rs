@@ -39,7 +39,7 @@ use chinthe_wire::seal::{Channel, Envelope, Opened, Reject, Route, SavedEnvelope
 use chinthe_wire::{member_id, message};
 
 use self::sender::Sender;
-use self::sockets::{BeaconSockets, UnicastSocket};
+use self::sockets::{BeaconSockets, Datagram, UnicastSocket};
 
 pub use self::identity::Identity;
 pub use self::sockets::{PORT, bind};
@@ -255,29 +255,28 @@ impl Peers {
     /// Handles the next datagram. `None` if there is none.
     pub fn receive(&mut self, now: Time) -> Option<Received> {
         let mut length = 0;
-        let (channel, opened, from, age) = if let Some((datagram, from, age)) =
-            self.unicast.receive()
-        {
-            length = datagram.len();
-            // The third byte of an envelope is its channel.
-            let (channel, envelope) = match datagram.get(2).copied().and_then(Channel::from_repr) {
-                Some(Channel::Gossip) => return Some(Received::Gossip(datagram.to_vec(), from)),
-                Some(Channel::Guard) => (Channel::Guard, &mut self.guard_envelope),
-                Some(Channel::Connections) => {
-                    (Channel::Connections, &mut self.connections_envelope)
-                }
-                _ => (Channel::Advertisement, &mut self.envelope),
+        let (channel, opened, from, age) =
+            if let Some(Datagram { bytes, from, age }) = self.unicast.receive() {
+                length = bytes.len();
+                // The third byte of an envelope is its channel.
+                let (channel, envelope) = match bytes.get(2).copied().and_then(Channel::from_repr) {
+                    Some(Channel::Gossip) => return Some(Received::Gossip(bytes.to_vec(), from)),
+                    Some(Channel::Guard) => (Channel::Guard, &mut self.guard_envelope),
+                    Some(Channel::Connections) => {
+                        (Channel::Connections, &mut self.connections_envelope)
+                    }
+                    _ => (Channel::Advertisement, &mut self.envelope),
+                };
+                let route = Route {
+                    from: from.ip(),
+                    to: self.own_address.ip(),
+                };
+                (channel, envelope.open(bytes, route, now), from, age)
+            } else {
+                let Datagram { bytes, from, age } = self.beacons.receive()?;
+                let opened = self.beacon_envelope.open(bytes, Route::BEACON, now);
+                (Channel::Beacon, opened, from, age)
             };
-            let route = Route {
-                from: from.ip(),
-                to: self.own_address.ip(),
-            };
-            (channel, envelope.open(datagram, route, now), from, age)
-        } else {
-            let (datagram, from, age) = self.beacons.receive()?;
-            let opened = self.beacon_envelope.open(datagram, Route::BEACON, now);
-            (Channel::Beacon, opened, from, age)
-        };
         Some(match opened {
             Ok(Opened::Data { body, .. }) if channel == Channel::Connections => {
                 Received::Connections(from.ip(), body)

@@ -26,8 +26,13 @@ const RECEIVE_BUFFER: usize = 512 << 10;
 /// The request for the arrival time of the last datagram, as a `timespec`: socket(7).
 const SIOCGSTAMPNS: libc::Ioctl = 0x8907;
 
-/// The bytes of a datagram, its sender, and how long it has waited in the socket.
-type Datagram<'a> = (&'a [u8], SocketAddr, Duration);
+/// A received datagram.
+pub(super) struct Datagram<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) from: SocketAddr,
+    /// How long the datagram has waited in the socket.
+    pub(super) age: Duration,
+}
 
 /// Opens port 7780/udp on the node's own address. Call this as the user that the daemon runs as,
 /// because only sockets of one user can share a port.
@@ -73,11 +78,11 @@ impl UnicastSocket {
             self.empty_at = Instant::now();
             return None;
         };
-        Some((
-            &self.buffer[..length],
+        Some(Datagram {
+            bytes: &self.buffer[..length],
             from,
-            age_of_last(&self.socket, self.empty_at),
-        ))
+            age: age_of_last(&self.socket, self.empty_at),
+        })
     }
 
     pub(super) fn as_fd(&self) -> BorrowedFd<'_> {
@@ -141,11 +146,11 @@ impl BeaconSockets {
     pub(super) fn receive(&mut self) -> Option<Datagram<'_>> {
         for (_, socket) in self.interfaces.values().flatten() {
             if let Ok((length, from)) = socket.recv_from(&mut self.buffer) {
-                return Some((
-                    &self.buffer[..length],
+                return Some(Datagram {
+                    bytes: &self.buffer[..length],
                     from,
-                    age_of_last(socket, self.empty_at),
-                ));
+                    age: age_of_last(socket, self.empty_at),
+                });
             }
         }
         self.empty_at = Instant::now();

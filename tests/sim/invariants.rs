@@ -10,7 +10,8 @@ use std::time::Duration;
 use chinthe_core::guard::VipOrder;
 use chinthe_core::timing::{GUARD_HEARTBEAT, claim_time};
 use chinthe_core::{
-    AdminState, Backend, Cause, Core, ProbeMethod, Time, Transition, Verdict, VipId, VipState,
+    AdminState, Backend, Cause, Core, EndpointId, ProbeMethod, Time, Transition, Verdict, VipId,
+    VipState,
 };
 
 use crate::kernel::Entry;
@@ -164,8 +165,9 @@ impl Invariants {
             for (position, backend) in backends.iter().enumerate() {
                 let mut targets = pool.targets.iter().chain(&pool.fallback);
                 let gets_clients = targets.any(|target| target.backend == backend.id());
-                let is_closed =
-                    pool.closes(pool.state_of((backend_address(position), backend.id())));
+                let is_closed = pool.closes(
+                    pool.state_of(EndpointId::new(backend_address(position), backend.id())),
+                );
                 let must_close =
                     backend.verdict() == Verdict::Down || has_writer && Some(position) > first;
                 if gets_clients != (has_writer && Some(position) == first)

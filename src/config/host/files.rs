@@ -25,8 +25,14 @@ const MOST_LINKS: usize = 40;
 /// The permissions of a created directory.
 const DIRECTORY_MODE: u32 = 0o755;
 
-/// The ids of a user and a group.
-pub type Owner = (u32, u32);
+/// The user and the group that own a file.
+#[derive(Debug, Clone, Copy)]
+pub struct Owner {
+    /// The user id.
+    pub user: u32,
+    /// The group id.
+    pub group: u32,
+}
 
 /// A file or directory, independent of later changes of its path. The descriptor gives no access to
 /// the content (`O_PATH`).
@@ -93,7 +99,7 @@ impl Handle {
 
     /// Gives the file to `owner`, if there is one.
     pub fn set_owner(&self, owner: Option<Owner>) -> io::Result<()> {
-        owner.map_or(Ok(()), |(user, group)| {
+        owner.map_or(Ok(()), |Owner { user, group }| {
             chown(self.path(), Some(user), Some(group))
         })
     }
@@ -304,7 +310,11 @@ mod tests {
             );
         }
         let socket = tree.0.join("theirs/to_directory/new/admin.sock");
-        assert!(Handle::create_directory_of(&socket, Some((OTHER_USER, OTHER_USER))).is_err());
+        let owner = Owner {
+            user: OTHER_USER,
+            group: OTHER_USER,
+        };
+        assert!(Handle::create_directory_of(&socket, Some(owner)).is_err());
         assert!(!tree.0.join("private/new").exists());
     }
 }

@@ -44,6 +44,15 @@ struct Entry {
     deadline: Option<Time>,
 }
 
+/// A VIP that a round has decided.
+pub(super) struct Decided {
+    /// The VIP's position in the configuration.
+    pub(super) vip: usize,
+    /// Until when rounds may skip the VIP.
+    pub(super) rests_until: Time,
+    pub(super) deadline: Option<Time>,
+}
+
 impl Agenda {
     /// Starts anew with this many VIPs, all of which are due for a decision.
     pub(super) fn reset(&mut self, vips: usize, now: Time) {
@@ -79,14 +88,14 @@ impl Agenda {
             .collect()
     }
 
-    /// Records the results of a round: for each VIP that was decided, its position, until when
-    /// rounds may skip it, and its deadline.
-    pub(super) fn record(
-        &mut self,
-        decided: impl Iterator<Item = (usize, Time, Option<Time>)>,
-        now: Time,
-    ) {
-        for (vip, rests_until, deadline) in decided {
+    /// Records the results of a round.
+    pub(super) fn record(&mut self, decided: impl Iterator<Item = Decided>, now: Time) {
+        for Decided {
+            vip,
+            rests_until,
+            deadline,
+        } in decided
+        {
             let entry = &mut self.entries[vip];
             if entry.deadline.is_some_and(|at| now >= at) {
                 entry.woken_at = now;

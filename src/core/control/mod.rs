@@ -24,7 +24,7 @@ pub use self::outlook::Outlook;
 pub use self::saved::SavedState;
 
 use self::advertise::Advertiser;
-use self::agenda::Agenda;
+use self::agenda::{Agenda, Decided};
 use self::orphans::{ARRIVAL_DELAY, Orphans};
 use self::path_plan::PathPlan;
 use self::waiting_clients::WaitingClients;
@@ -630,7 +630,10 @@ impl Core {
                 .vips
                 .iter()
                 .filter(is_spread)
-                .map(|vip| (&vip.candidate, &vip.election));
+                .map(|vip| placement::Spread {
+                    candidate: &vip.candidate,
+                    election: &vip.election,
+                });
             rebalance = placement::rebalance(&spread.collect::<Vec<_>>(), &context);
             due.extend(rebalance.and_then(|(vip, _)| self.vip_index(vip)));
         }
@@ -650,11 +653,12 @@ impl Core {
             }
         }
         let context = self.node.context(now);
-        let decided = due.into_iter().map(|at| (at, &self.vips[at]));
-        self.agenda.record(
-            decided.map(|(at, vip)| (at, vip.rests_until(&context), vip.deadline(&context))),
-            now,
-        );
+        let decided = due.into_iter().map(|at| Decided {
+            vip: at,
+            rests_until: self.vips[at].rests_until(&context),
+            deadline: self.vips[at].deadline(&context),
+        });
+        self.agenda.record(decided, now);
     }
 
     /// Adapts the path checks to the holders, and passes their results to the policy.
@@ -930,8 +934,10 @@ impl Core {
         let context = self.node.context(now);
         let vips = self.vip(vip).into_iter();
         let delayed = vips.flat_map(|vip| vip.candidate.delayed_returns(&context));
-        let backed_off = delayed.filter(|(.., reason)| *reason == Reason::BackOff);
-        backed_off.map(|(id, until, _)| (id, until)).collect()
+        let backed_off = delayed.filter(|delay| delay.reason == Reason::BackOff);
+        backed_off
+            .map(|delay| (delay.member, delay.until))
+            .collect()
     }
 
     /// Whether the path checks of other nodes suggest a fault on this one.

@@ -141,6 +141,13 @@ pub(crate) struct SavedCandidate {
     back_off: BackOff,
 }
 
+/// A candidate that waits for a VIP, with the end and the reason of its delay.
+pub(crate) struct DelayedReturn {
+    pub(crate) member: MemberId,
+    pub(crate) until: Time,
+    pub(crate) reason: Reason,
+}
+
 impl Candidate {
     pub(crate) fn new(settings: VipSettings) -> Self {
         Self {
@@ -671,11 +678,11 @@ impl Candidate {
             .map_or(Lead::Behind, |standing| standing.lead)
     }
 
-    /// The candidates that wait for the VIP, each with the end and the reason of its delay.
+    /// The candidates that wait for the VIP.
     pub(crate) fn delayed_returns<'a>(
         &'a self,
         context: &Context<'a>,
-    ) -> impl Iterator<Item = (MemberId, Time, Reason)> + use<'a> {
+    ) -> impl Iterator<Item = DelayedReturn> + use<'a> {
         let context = *context;
         let is_spread = self.settings.preempt_policy.placement == Placement::Spread;
         let waiting = self.standings.iter().filter(move |(_, standing)| {
@@ -688,7 +695,11 @@ impl Candidate {
             let other = context.members.advertising_of(*id, self.settings.id)?;
             let (until, reason) = self.delay_of_return(&other, context.now)?;
             self.may_return_to(&other, &context)
-                .then_some((*id, until, reason))
+                .then_some(DelayedReturn {
+                    member: *id,
+                    until,
+                    reason,
+                })
         })
     }
 
@@ -763,7 +774,7 @@ impl Candidate {
             self.back_off.deadline(),
             self.neighbours.deadline(),
         ];
-        let returns = self.delayed_returns(context).map(|(_, until, _)| until);
+        let returns = self.delayed_returns(context).map(|delay| delay.until);
         times.into_iter().flatten().chain(returns).min()
     }
 }

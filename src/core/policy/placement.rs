@@ -12,7 +12,10 @@ use crate::model::{MemberId, VipId, VipState};
 use crate::node::Context;
 
 /// A VIP with `placement = "spread"`: this node's candidacy for it, and its election.
-type Spread<'a> = (&'a Candidate, &'a Election);
+pub(crate) struct Spread<'a> {
+    pub(crate) candidate: &'a Candidate,
+    pub(crate) election: &'a Election,
+}
 
 /// How many of the spread VIPs a member holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,12 +54,12 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
     } = *context;
     let held: Vec<&Candidate> = vips
         .iter()
-        .filter(|(_, election)| election.hold().is_some())
-        .map(|(vip, _)| *vip)
+        .filter(|vip| vip.election.hold().is_some())
+        .map(|vip| vip.candidate)
         .collect();
     let is_releasing = vips
         .iter()
-        .filter(|(_, election)| election.public_state() == VipState::Active)
+        .filter(|vip| vip.election.public_state() == VipState::Active)
         .count()
         > held.len();
     let released_lately = node.rebalances_from().is_some_and(|at| now < at);
@@ -72,9 +75,9 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
     let share_of = |(id, member): (MemberId, &Member)| {
         let theirs = || {
             vips.iter()
-                .filter(|(vip, _)| has_or_claims(member, vip.settings.id))
+                .filter(|vip| has_or_claims(member, vip.candidate.settings.id))
         };
-        let keeps_all = theirs().all(|(vip, _)| vip.moved_to == Some(id));
+        let keeps_all = theirs().all(|vip| vip.candidate.moved_to == Some(id));
         Share {
             member: id,
             held: theirs().count(),

@@ -67,7 +67,36 @@ mod as_pairs {
 
 /// One address of one backend. Several backends of a service can have the same address, for example
 /// a database server as a replica and as the primary.
-pub type EndpointId = (SocketAddr, BackendId);
+///
+/// Endpoints are ordered by address first, which [`Pool::state_at`] needs. They are serialized as
+/// pairs, because daemons of different versions exchange pools during an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "(SocketAddr, BackendId)", into = "(SocketAddr, BackendId)")]
+pub struct EndpointId {
+    /// Where the backend listens.
+    pub address: SocketAddr,
+    /// The backend's id.
+    pub backend: BackendId,
+}
+
+impl EndpointId {
+    /// The endpoint of `backend` at `address`.
+    pub fn new(address: SocketAddr, backend: BackendId) -> Self {
+        Self { address, backend }
+    }
+}
+
+impl From<(SocketAddr, BackendId)> for EndpointId {
+    fn from((address, backend): (SocketAddr, BackendId)) -> Self {
+        Self { address, backend }
+    }
+}
+
+impl From<EndpointId> for (SocketAddr, BackendId) {
+    fn from(endpoint: EndpointId) -> Self {
+        (endpoint.address, endpoint.backend)
+    }
+}
 
 /// What becomes of the open connections of an endpoint. The best case comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -86,14 +115,15 @@ impl Pool {
     /// unknown one has the best state of the backends at its address.
     pub fn state_of(&self, endpoint: EndpointId) -> EndpointState {
         let known = self.endpoints.get(&endpoint).copied();
-        known.unwrap_or_else(|| self.state_at(endpoint.0))
+        known.unwrap_or_else(|| self.state_at(endpoint.address))
     }
 
     /// The best state of the backends at `address`. `Lost` if there is none, because no health
     /// check would notice that the server is down.
     pub fn state_at(&self, address: SocketAddr) -> EndpointState {
-        let backends = (address, BackendId(0))..=(address, BackendId(u64::MAX));
-        let states = self.endpoints.range(backends).map(|(_, state)| *state);
+        let first = EndpointId::new(address, BackendId(0));
+        let last = EndpointId::new(address, BackendId(u64::MAX));
+        let states = self.endpoints.range(first..=last).map(|(_, state)| *state);
         states.min().unwrap_or(EndpointState::Lost)
     }
 
@@ -132,7 +162,7 @@ impl Pool {
     /// The backends of [`endpoints_in_use`](Self::endpoints_in_use).
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
         let endpoints = self.endpoints_in_use().into_iter();
-        endpoints.map(|(_, backend)| backend).collect()
+        endpoints.map(|id| id.backend).collect()
     }
 
     /// [`Balance::waits_for_verdict`], unless the backends in use have no health check.
@@ -196,7 +226,7 @@ impl PoolTarget {
 
     /// The backend and its address.
     pub fn endpoint(&self) -> EndpointId {
-        (self.address, self.backend)
+        EndpointId::new(self.address, self.backend)
     }
 }
 
@@ -255,7 +285,9 @@ impl Service {
                     (true, false) => EndpointState::Lost,
                     (_, true) => EndpointState::Replaced,
                 };
-                let id = endpoint.address().map(|address| (address, backend.id()));
+                let id = endpoint
+                    .address()
+                    .map(|address| EndpointId::new(address, backend.id()));
                 endpoints.extend(id.zip(Some(state)));
             }
         }
@@ -274,7 +306,7 @@ impl Service {
     /// replacement, because a database replica fails its check until it is promoted.
     fn verdict_time(&self, pool: &Pool) -> Duration {
         let endpoints = pool.reachable_endpoints(pool.balance.waits_for_verdict());
-        let in_use: BTreeSet<_> = endpoints.into_iter().map(|(_, backend)| backend).collect();
+        let in_use: BTreeSet<_> = endpoints.into_iter().map(|id| id.backend).collect();
         let (used, others): (Vec<_>, Vec<_>) = self
             .backends()
             .iter()
@@ -328,7 +360,10 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
         let settings = backend.settings();
         has_unchecked |= backend.is_unchecked();
         let target = |address| PoolTarget {
-            instance: instances.get(&(address, settings.id)).copied().unwrap_or(0),
+            instance: instances
+                .get(&EndpointId::new(address, settings.id))
+                .copied()
+                .unwrap_or(0),
             max_connections: backend.max_connections(address),
             proxy_header: settings.proxy_header,
             ..PoolTarget::new(settings.id, address, backend.weight())
@@ -337,22 +372,26 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
             // The backend has no health check to wait for. Use it at once, so that the first
             // clients go to the backends in the file's order.
             BackendAddress::Fixed(address) if settings.has_no_check && backend.is_unchecked() => {
-                vec![(address, 1.0, false)]
+                vec![Part {
+                    address,
+                    fraction: 1.0,
+                    is_unchecked: false,
+                }]
             }
             _ if balance.needs_client_address() => hashed_parts(backend, service.is_udp),
             _ => parts(backend, balance),
         };
         let mut last_resorts = backend.last_resorts();
-        last_resorts.retain(|address| parts.iter().all(|(target, ..)| target != address));
+        last_resorts.retain(|address| parts.iter().all(|part| part.address != *address));
         fallback.extend(last_resorts.into_iter().map(target));
-        for (address, part, is_unchecked) in parts {
-            has_unchecked |= is_unchecked;
+        for part in parts {
+            has_unchecked |= part.is_unchecked;
             targets.push((
                 PoolTarget {
-                    is_unchecked,
-                    ..target(address)
+                    is_unchecked: part.is_unchecked,
+                    ..target(part.address)
                 },
-                part * f64::from(backend.weight()),
+                part.fraction * f64::from(backend.weight()),
             ));
         }
     }
@@ -365,11 +404,18 @@ fn pool_of(backends: &[&Backend], service: &ServiceSettings) -> Pool {
     }
 }
 
-/// The addresses of a backend, each with its fraction of the weight and whether it is unchecked.
+/// An address of a backend, with its fraction of the backend's weight.
+struct Part {
+    address: SocketAddr,
+    fraction: f64,
+    is_unchecked: bool,
+}
+
+/// Divides a backend's weight among its addresses.
 ///
 /// With `balance = "first"` unchecked addresses stay in the list, so that it doesn't matter which
 /// check ends first. An ejected address stays, too.
-fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
+fn parts(backend: &Backend, balance: Balance) -> Vec<Part> {
     let keeps_places = balance.is_sticky() && backend.admin() == AdminState::Ready;
     let is_unchecked = |endpoint: &Endpoint| keeps_places && endpoint.verdict() == Verdict::Unknown;
     let mut checked = backend.targets();
@@ -390,8 +436,16 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
         match checked.iter().find(|(known, _)| *known == address) {
-            Some((_, part)) => Some((address, part * (checked.len() as f64 / all), false)),
-            None => is_unchecked(endpoint).then_some((address, 1.0 / all, true)),
+            Some((_, part)) => Some(Part {
+                address,
+                fraction: part * (checked.len() as f64 / all),
+                is_unchecked: false,
+            }),
+            None => is_unchecked(endpoint).then_some(Part {
+                address,
+                fraction: 1.0 / all,
+                is_unchecked: true,
+            }),
         }
     };
     endpoints.filter_map(part).collect()
@@ -401,7 +455,7 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<(SocketAddr, f64, bool)> {
 /// unchecked or ejected. Only UDP leaves an ejected one, because most sessions don't get the ICMP
 /// error. An address that is down doesn't pass its fraction on to the others: they would draw
 /// clients from healthy servers.
-fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<(SocketAddr, f64, bool)> {
+fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
     let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
         _ if backend.admin() != AdminState::Ready => false,
         Verdict::Up if is_udp => endpoint.is_used(),
@@ -423,7 +477,11 @@ fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<(SocketAddr, f64, bool)>
     let part = |endpoint: &Endpoint| {
         let address = endpoint.address().unwrap_or(UNRESOLVED);
         let fraction = f64::from(endpoint.share) / shares * endpoint.part();
-        (address, fraction, endpoint.verdict() == Verdict::Unknown)
+        Part {
+            address,
+            fraction,
+            is_unchecked: endpoint.verdict() == Verdict::Unknown,
+        }
     };
     preferred.filter(has_clients).map(part).collect()
 }
@@ -436,7 +494,7 @@ fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
     for backend in backends {
         for address in backend.endpoints().iter().filter_map(Endpoint::address) {
             let count = counts.entry(address.ip()).or_default();
-            instances.insert((address, backend.id()), *count);
+            instances.insert(EndpointId::new(address, backend.id()), *count);
             *count = count.saturating_add(1);
         }
     }

@@ -8,8 +8,12 @@ use super::admission::{Obstacle, Walk};
 use super::packet::{Protocol, Step};
 use super::ruleset::{Ruleset, Verdict, run};
 
-/// A protocol by its name in nftables, and consecutive ports.
-type Ports = (&'static str, RangeInclusive<u16>);
+/// Consecutive ports of one protocol.
+struct Ports {
+    /// The protocol's name in nftables.
+    protocol: &'static str,
+    ports: RangeInclusive<u16>,
+}
 
 /// What an operator uses to change a base chain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -124,13 +128,13 @@ impl FrontEnds {
                     .iter()
                     .any(|chain| is_denied(ruleset, chain, one))
             });
-            for (protocol, ports) in port_ranges(unnamed) {
+            for Ports { protocol, ports } in port_ranges(unnamed) {
                 commands.push(format!(
                     "{change} --add-port={}/{protocol}",
                     range(&ports, '-')
                 ));
             }
-            for (protocol, ports) in port_ranges(denied) {
+            for Ports { protocol, ports } in port_ranges(denied) {
                 let ports = range(&ports, '-');
                 commands.push(OVERRIDE.into());
                 commands.push(format!("{change} --add-rich-rule='rule priority=-32768 port port={ports} protocol={protocol} accept'"));
@@ -169,7 +173,7 @@ fn is_denied(ruleset: &Ruleset, chain: &str, obstacle: &Obstacle<'_>) -> bool {
 }
 
 fn ufw_commands(ruleset: &Ruleset, obstacles: &[Obstacle<'_>]) -> Vec<String> {
-    let allow = |(protocol, ports): Ports| format!("allow {}/{protocol}", range(&ports, ':'));
+    let allow = |Ports { protocol, ports }| format!("allow {}/{protocol}", range(&ports, ':'));
     let (denied, unnamed): (Vec<_>, Vec<_>) = obstacles
         .iter()
         .partition(|one| is_denied(ruleset, &ufw_chain(one.chain), one));
@@ -203,7 +207,7 @@ fn rule_commands(ruleset: &Ruleset, name: &str, obstacles: &[Obstacle<'_>]) -> V
         (requests, "dport", "echo-request"),
         (replies, "sport", "echo-reply"),
     ] {
-        for (protocol, ports) in port_ranges(obstacles) {
+        for Ports { protocol, ports } in port_ranges(obstacles) {
             conditions.push(match (chain.iptables, protocol) {
                 (Some(_), "tcp" | "udp") => {
                     format!("-p {protocol} --{field} {}", range(&ports, ':'))
@@ -243,7 +247,7 @@ fn rule_commands(ruleset: &Ruleset, name: &str, obstacles: &[Obstacle<'_>]) -> V
 
 /// The ports of the obstacles, such as `80/tcp, 7780-7781/udp`.
 pub(super) fn list_ports(obstacles: &[Obstacle<'_>]) -> String {
-    let describe = |(protocol, ports): Ports| match protocol {
+    let describe = |Ports { protocol, ports }| match protocol {
         "tcp" | "udp" => format!("{}/{protocol}", range(&ports, '-')),
         _ => format!("ping ({protocol})"),
     };
@@ -256,10 +260,13 @@ fn port_ranges<'a>(obstacles: impl IntoIterator<Item = &'a Obstacle<'a>>) -> Vec
     let mut ranges: Vec<Ports> = Vec::new();
     for (protocol, port) in sorted {
         match ranges.last_mut() {
-            Some((last, ports)) if *last == protocol && *ports.end() == port - 1 => {
-                *ports = *ports.start()..=port;
+            Some(last) if last.protocol == protocol && *last.ports.end() == port - 1 => {
+                last.ports = *last.ports.start()..=port;
             }
-            _ => ranges.push((protocol, port..=port)),
+            _ => ranges.push(Ports {
+                protocol,
+                ports: port..=port,
+            }),
         }
     }
     ranges

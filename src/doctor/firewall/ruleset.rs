@@ -321,8 +321,8 @@ impl Ruleset {
             }
             rule.is_opaque |= matches!(words, [_, "daddr" | "dport", "set", ..]);
             has_conditions &= *word != "set";
-            if let Some((property, is_negated, rest)) = parse_phrase(words) {
-                rule.require(property, is_negated);
+            if let Some((phrase, rest)) = parse_phrase(words) {
+                rule.require(phrase.property, phrase.is_negated);
                 words = rest;
             } else if has_conditions
                 && let Some((condition, rest)) = self.parse_condition(table, words)
@@ -407,12 +407,22 @@ fn implied_property<'a>(words: &[&'a str]) -> Option<&'a str> {
     }
 }
 
-/// Reads one of the [`PHRASES`]. Returns its property, its negation, and the remaining words.
-fn parse_phrase<'a>(words: &'a [&'a str]) -> Option<(&'static str, bool, &'a [&'a str])> {
+/// One of the [`PHRASES`] in a rule.
+struct Phrase {
+    property: &'static str,
+    is_negated: bool,
+}
+
+/// Reads one of the [`PHRASES`]. Returns it and the remaining words.
+fn parse_phrase<'a>(words: &'a [&'a str]) -> Option<(Phrase, &'a [&'a str])> {
     let (is_negated, words) = strip_negation(words);
-    PHRASES
-        .iter()
-        .find_map(|(phrase, property)| Some((*property, is_negated, strip_words(words, phrase)?)))
+    PHRASES.iter().find_map(|&(text, property)| {
+        let phrase = Phrase {
+            property,
+            is_negated,
+        };
+        Some((phrase, strip_words(words, text)?))
+    })
 }
 
 /// The words after those of `prefix`, if they begin with these.

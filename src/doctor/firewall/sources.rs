@@ -127,6 +127,14 @@ pub(super) enum Limit {
     Blocklist,
 }
 
+/// A limit of an input chain that the forward chains lack or may lack.
+struct MissingLimit {
+    level: Level,
+    limit: Limit,
+    /// What the input chain does, such as `keeps 192.0.2.7 from 192.0.2.69:80`.
+    text: String,
+}
+
 /// The sources of the clients from one frontend to one backend.
 pub(super) struct Path<'a> {
     frontend: SocketAddr,
@@ -178,7 +186,7 @@ impl<'a> Path<'a> {
 
     /// The limit of `input` that `forward` lacks or may lack, with its description. `is_private`:
     /// `input` has an allowlist for some frontend of the service.
-    fn missing_limit(&self, is_private: bool) -> Option<(Level, Limit, String)> {
+    fn missing_limit(&self, is_private: bool) -> Option<MissingLimit> {
         let Self {
             frontend,
             input,
@@ -195,7 +203,11 @@ impl<'a> Path<'a> {
         };
         if input.drops_others == Answer::Yes && is_private && !forward.has_allowlist() {
             let text = format!("admits only some sources to {frontend}");
-            return Some((level(true), Limit::Allowlist, text));
+            return Some(MissingLimit {
+                level: level(true),
+                limit: Limit::Allowlist,
+                text,
+            });
         }
         let passes_forward = |source: &&&str| {
             let may_be_allowed = network(source).is_none() || covers(&forward.allowed, source);
@@ -205,16 +217,20 @@ impl<'a> Path<'a> {
             let mut others = forward.blocked.difference(&input.blocked);
             let is_certain = others.all(|other| network(other).is_some());
             let text = format!("keeps {source} from {frontend}");
-            return Some((level(is_certain), Limit::Blocklist, text));
+            return Some(MissingLimit {
+                level: level(is_certain),
+                limit: Limit::Blocklist,
+                text,
+            });
         }
         let is_known = |source: &&str| !is_private || covers(&input.allowed, source);
         let is_repeated = forward.has_allowlist() && forward.allowed.iter().all(is_known);
         let text = format!("may keep some sources from {frontend}");
-        (input.drops_others != Answer::No && !is_repeated).then_some((
-            Level::Note,
-            Limit::Allowlist,
+        (input.drops_others != Answer::No && !is_repeated).then_some(MissingLimit {
+            level: Level::Note,
+            limit: Limit::Allowlist,
             text,
-        ))
+        })
     }
 }
 
@@ -253,7 +269,7 @@ pub(super) fn check(ruleset: &Ruleset, service: &str, paths: &[Path<'_>]) -> Opt
     }
     let is_private = paths.iter().any(|path| path.input.has_allowlist());
     let findings = paths.iter().filter_map(|path| {
-        let (level, limit, text) = path.missing_limit(is_private)?;
+        let MissingLimit { level, limit, text } = path.missing_limit(is_private)?;
         let chain = path.input.chain;
         let advice = match limit {
             Limit::Allowlist => "if the service is public, open its port in that chain; otherwise limit the sources in a forward chain",

@@ -16,15 +16,14 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
     let mut add = |address: SocketAddr, purpose: &str, bound| {
         findings.push(judge(case, &format!("{address}{purpose}"), address, bound));
     };
-    for (purpose, address, state) in try_ports(&case.config, &case.identity, case.baseline.as_ref())
-    {
-        let purpose = match purpose {
+    for port in try_ports(&case.config, &case.identity, case.baseline.as_ref()) {
+        let purpose = match port.purpose {
             PortUse::Peers => "/udp, for the other nodes",
             PortUse::Admin => ", `admin.listen`",
             PortUse::NodePort => ", `admin.node_port`",
             PortUse::Service(name) => &format!(", service `{name}`"),
         };
-        add(address, purpose, state);
+        add(port.address, purpose, port.state);
     }
     if !case.config.vips.is_empty() {
         let group = SocketAddr::from(SocketAddrV4::new(beacon::GROUP, beacon::PORT));

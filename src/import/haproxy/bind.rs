@@ -96,7 +96,7 @@ fn add_addresses(
     service: &mut Service,
     report: &mut Report,
 ) {
-    let Some((host, first, last)) = split(text) else {
+    let Some(HostPorts { host, first, last }) = split(text) else {
         report.left_out(line, format!("`{text}`: not an address with a TCP port"));
         return;
     };
@@ -131,8 +131,15 @@ fn add_addresses(
     service.remark(line, Severity::Decide, &quoted, &reason, report);
 }
 
+/// A host in chinthe's format, with the first and the last port of a range.
+struct HostPorts {
+    host: String,
+    first: u16,
+    last: u16,
+}
+
 /// Splits an address in haproxy's format into the host in chinthe's format and the range of ports.
-fn split(text: &str) -> Option<(String, u16, u16)> {
+fn split(text: &str) -> Option<HostPorts> {
     let (family, text) = text.split_once('@').unwrap_or(("", text));
     if !matches!(family, "" | "ipv4" | "ipv6" | "tcp" | "tcp4" | "tcp6") {
         return None;
@@ -149,5 +156,5 @@ fn split(text: &str) -> Option<(String, u16, u16)> {
     let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
     let first = first.parse::<u16>().ok()?;
     let last = last.parse::<u16>().ok()?;
-    (first > 0 && first <= last).then_some((host, first, last))
+    (first > 0 && first <= last).then_some(HostPorts { host, first, last })
 }

@@ -31,7 +31,16 @@ const UNUSED: &str = "haproxy ignores it, because the section has another kind o
 pub(super) type Timeouts = [Option<Duration>; 2];
 
 /// The parameter of a server that can't be carried over, with the reason.
-type Refusal = (&'static str, &'static str);
+pub(super) struct Refusal {
+    pub(super) parameter: &'static str,
+    pub(super) reason: &'static str,
+}
+
+impl Refusal {
+    fn new(parameter: &'static str, reason: &'static str) -> Self {
+        Self { parameter, reason }
+    }
+}
 
 /// The health check of a server, before its parameters apply.
 #[derive(Debug, Clone)]
@@ -265,7 +274,7 @@ impl HealthCheck {
             add_agent(&server.parameters, &mut check)?;
         }
         if check != *options && !is_valid_check(&check) {
-            return Err(("check", OTHER_CHECK));
+            return Err(Refusal::new("check", OTHER_CHECK));
         }
         *options = check;
         Ok(())
@@ -278,12 +287,12 @@ impl HealthCheck {
             .value("addr")
             .map(parse_address)
             .transpose()
-            .map_err(|reason| ("addr", reason))?;
+            .map_err(|reason| Refusal::new("addr", reason))?;
         let port = parameters
             .value("port")
             .map(str::parse::<u16>)
             .transpose()
-            .map_err(|_| ("port", OTHER_CHECK))?;
+            .map_err(|_| Refusal::new("port", OTHER_CHECK))?;
         // With its own address or port, a check is not like the connections of clients.
         let is_like_clients = address.is_none() && port.is_none();
         let sends_header = parameters.has("send-proxy") || parameters.has("send-proxy-v2");
@@ -349,7 +358,7 @@ impl HealthCheck {
                 && (!other.tls || encrypted.is_some_and(has_same_names))
         };
         if !connections.iter().all(is_alike) {
-            return Err((
+            return Err(Refusal::new(
                 "check",
                 "the connections of chinthe's health checks differ only in their port and in TLS",
             ));
@@ -381,7 +390,7 @@ impl HealthCheck {
             && address.is_none_or(|address| check.set(key::SERVICE_CHECK_ADDRESS, &address))
             && header.is_none_or(|header| check.set(key::SERVICE_CHECK_SEND_PROXY, header));
         if !is_set {
-            return Err(("check", OTHER_CHECK));
+            return Err(Refusal::new("check", OTHER_CHECK));
         }
         let kind = self
             .options
@@ -398,12 +407,15 @@ impl HealthCheck {
         if let Some((parameter, _)) = protocols.chain(offered).find(is_other)
             && kind == "http"
         {
-            return Err((parameter, "chinthe's health checks speak HTTP/1"));
+            return Err(Refusal::new(
+                parameter,
+                "chinthe's health checks speak HTTP/1",
+            ));
         }
         match (first.tls, kind) {
             (false, _) => {}
             (true, "mysql" | "postgres") => {
-                return Err((
+                return Err(Refusal::new(
                     "check-ssl",
                     "chinthe asks a database for TLS, and haproxy doesn't",
                 ));
@@ -431,7 +443,7 @@ impl HealthCheck {
                 .global("tune.http.maxhdr")
                 .is_some_and(|count| count != "101")
         {
-            return Err((
+            return Err(Refusal::new(
                 "check",
                 "`strict` has haproxy's usual limit of headers, not `tune.http.maxhdr`",
             ));
@@ -448,7 +460,7 @@ impl HealthCheck {
         let is_set = size.is_none_or(|size| {
             bytes(size).is_some_and(|bytes| check.set(key::SERVICE_CHECK_MAX_BYTES, bytes))
         });
-        is_set.then_some(()).ok_or((
+        is_set.then_some(()).ok_or(Refusal::new(
             "check",
             "`max_bytes` can't have the value of `tune.bufsize`",
         ))
@@ -471,7 +483,7 @@ impl HealthCheck {
             && (!waits_for_answer || check.set(key::SERVICE_CHECK_CONNECT_TIMEOUT, connect));
         is_set
             .then_some(())
-            .ok_or(("check", "`timeout check` is too long"))
+            .ok_or(Refusal::new("check", "`timeout check` is too long"))
     }
 }
 
@@ -487,14 +499,14 @@ fn add_tls(
         .as_deref()
         .or(server.ip.is_none().then_some("off"));
     if !name.is_none_or(|name| check.set(key::SERVICE_CHECK_SERVER_NAME, name)) {
-        return Err(("check-sni", OTHER_CHECK));
+        return Err(Refusal::new("check-sni", OTHER_CHECK));
     }
     if !connect
         .alpn
         .as_ref()
         .is_none_or(|alpn| check.set(key::SERVICE_CHECK_ALPN, list(alpn.split(','))))
     {
-        return Err(("check-alpn", OTHER_CHECK));
+        return Err(Refusal::new("check-alpn", OTHER_CHECK));
     }
     let Some(file) = server.parameters.value("crt") else {
         return Ok(());
@@ -508,7 +520,7 @@ fn add_tls(
         format!("{}/{file}", directory.trim_end_matches('/'))
     });
     if !file.starts_with('/') || !check.set(key::SERVICE_CHECK_CERTIFICATE_FILE, &file) {
-        return Err(("crt", "chinthe needs the file's whole path"));
+        return Err(Refusal::new("crt", "chinthe needs the file's whole path"));
     }
     // haproxy looks for the key in a second file.
     let key_file = format!("{file}.key");
@@ -524,7 +536,7 @@ fn add_agent(parameters: &Parameters<'_>, check: &mut Options) -> Result<(), Ref
     let address = address
         .map(parse_address)
         .transpose()
-        .map_err(|reason| ("agent-addr", reason))?;
+        .map_err(|reason| Refusal::new("agent-addr", reason))?;
     let interval = parameters
         .value("agent-inter")
         .map_or(Some(INTERVAL), parse_duration);
@@ -538,7 +550,9 @@ fn add_agent(parameters: &Parameters<'_>, check: &mut Options) -> Result<(), Ref
         .is_none_or(|text| check.set(key::SERVICE_CHECK_AGENT_SEND, text))
         && check.set(key::SERVICE_CHECK_STRICT, true)
         && interval.is_some_and(|interval| check.set(key::SERVICE_CHECK_AGENT_INTERVAL, interval));
-    is_set.then_some(()).ok_or(("agent-check", OTHER_CHECK))
+    is_set
+        .then_some(())
+        .ok_or(Refusal::new("agent-check", OTHER_CHECK))
 }
 
 /// haproxy accepts every code of success, but a greeting of one line only.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use chinthe_config::options as key;
 
-use super::health_check::HealthCheck;
+use super::health_check::{HealthCheck, Refusal};
 use super::keywords::{Context, OWN_ALGORITHMS, SERVER, SERVER_CHECK, SERVER_WITH_VALUE};
 use super::parameters::{Parameters, Server};
 use super::surroundings::Surroundings;
@@ -190,7 +190,8 @@ pub(super) fn read(
         parameters,
     };
     if is_checked
-        && let Err((parameter, reason)) = check.add_to(&server, surroundings, &mut options)
+        && let Err(Refusal { parameter, reason }) =
+            check.add_to(&server, surroundings, &mut options)
     {
         service.remark(
             line.number,

@@ -189,11 +189,18 @@ async fn read_configuration(
 }
 
 /// The host name and the port of a seed.
-pub(super) type SeedName = (String, u16);
+#[derive(Clone)]
+pub(super) struct SeedName {
+    name: String,
+    port: u16,
+}
 
 pub(super) fn seed_names(config: &Config) -> Vec<SeedName> {
     let name = |seed: &Endpoint| match seed {
-        Endpoint::Name(name, port) => Some((name.clone(), *port)),
+        Endpoint::Name(name, port) => Some(SeedName {
+            name: name.clone(),
+            port: *port,
+        }),
         Endpoint::Address(_) | Endpoint::Service(_) => None,
     };
     config.cluster.seeds.iter().filter_map(name).collect()
@@ -202,7 +209,7 @@ pub(super) fn seed_names(config: &Config) -> Vec<SeedName> {
 async fn resolve_seeds(mut seed_names: watch::Receiver<Vec<SeedName>>, inbox: &InboxSender) {
     loop {
         let mut lookups = JoinSet::new();
-        for (name, port) in seed_names.borrow_and_update().iter().cloned() {
+        for SeedName { name, port } in seed_names.borrow_and_update().iter().cloned() {
             let inbox = inbox.clone();
             lookups.spawn(async move {
                 let found = tokio::net::lookup_host((name.as_str(), port)).await;

@@ -37,6 +37,13 @@ struct Refusal {
     error: String,
 }
 
+/// The result of a trial without the checks.
+struct HostTrial {
+    running: RunningNode,
+    valid: Valid,
+    needs_new_daemon: bool,
+}
+
 /// Reads and checks the configuration files for a reload, and passes the result to the driver.
 pub(crate) struct Reloads {
     launcher: Arc<Launcher>,
@@ -102,7 +109,11 @@ impl Reloads {
         let _turn = self.turn.lock().await;
         self.refusal.take();
         let running = self.current(false).await.ok_or_else(no_answer)??;
-        let (running, mut valid, needs_new_daemon) = self.try_on_host(files, running).await?;
+        let HostTrial {
+            running,
+            mut valid,
+            needs_new_daemon,
+        } = self.try_on_host(files, running).await?;
         if needs_new_daemon {
             let result = self
                 .inbox
@@ -135,7 +146,7 @@ impl Reloads {
         };
         let tried = async { self.try_on_host(self.read().await?, running).await };
         let error = match tried.await {
-            Ok((running, valid, _)) => {
+            Ok(HostTrial { running, valid, .. }) => {
                 let is_pending = |refusal: &Refusal| {
                     refusal.digest == valid.node.digest && refusal.digest != running.node.digest
                 };
@@ -190,20 +201,20 @@ impl Reloads {
             .ok()
     }
 
-    /// The trial without the checks. The returned flag is true if the reload needs a new daemon.
+    /// The trial without the checks.
     async fn try_on_host(
         &self,
         files: Files,
         running: RunningNode,
-    ) -> Result<(RunningNode, Valid, bool), ErrorReport> {
+    ) -> Result<HostTrial, ErrorReport> {
         let launcher = Arc::clone(&self.launcher);
         run_blocking(move || {
             let checked = running.prepare(running.validate(&files)?, &launcher, true)?;
-            Ok((
+            Ok(HostTrial {
                 running,
-                checked.valid,
-                matches!(checked.method, Method::NewDaemon),
-            ))
+                valid: checked.valid,
+                needs_new_daemon: matches!(checked.method, Method::NewDaemon),
+            })
         })
         .await
     }

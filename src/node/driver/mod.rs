@@ -245,7 +245,7 @@ impl Driver {
         self.report
             .incidents
             .record_stall(late, self.core.timing().hang_timeout, now);
-        if let Some(suppressed) = self.report.throttle.admit(("late", ""), now) {
+        if let Some(suppressed) = self.report.throttle.admit("late", "", now) {
             Event::NodeLate {
                 late_ms: milliseconds(late),
                 suppressed,

@@ -42,6 +42,13 @@ impl CandidateView<'_> {
     }
 }
 
+/// A tracked service or check, with its result on a candidate and its effect on the priority.
+struct TrackResult<'a> {
+    track: &'a Track,
+    result: CheckResult,
+    contribution: Contribution,
+}
+
 /// The data from which `chinthe explain` derives why each node holds a VIP or doesn't.
 pub(super) struct Explainer<'a> {
     pub(super) core: &'a Core,
@@ -144,25 +151,21 @@ impl Explainer<'_> {
 
     /// Each service and check that the VIP tracks, with its result on a candidate and its effect on
     /// that candidate's priority. Empty for a witness, and for a node with another configuration.
-    fn tracks<'a>(
-        &self,
-        vip: &'a config::Vip,
-        view: &CandidateView<'_>,
-    ) -> Vec<(&'a Track, CheckResult, Contribution)> {
+    fn tracks<'a>(&self, vip: &'a config::Vip, view: &CandidateView<'_>) -> Vec<TrackResult<'a>> {
         if !view.is_comparable || self.config.cluster.is_witness(view.name) {
             return Vec::new();
         }
         let evaluate = |track: &'a Track| {
             let result = self.result(track.what, view.id).unwrap_or_default();
-            (
+            let weight = Weight {
+                weight: track.weight,
+                reverse: track.reverse,
+            };
+            TrackResult {
                 track,
                 result,
-                Weight {
-                    weight: track.weight,
-                    reverse: track.reverse,
-                }
-                .apply(result),
-            )
+                contribution: weight.apply(result),
+            }
         };
         vip.track.iter().map(evaluate).collect()
     }
@@ -207,12 +210,12 @@ impl Explainer<'_> {
                 self.identity.name
             );
         }
-        let contributions = tracks.into_iter().filter_map(|(track, _, contribution)| {
-            let Contribution::Points(points @ (..=-1 | 1..)) = contribution else {
+        let contributions = tracks.into_iter().filter_map(|tracked| {
+            let Contribution::Points(points @ (..=-1 | 1..)) = tracked.contribution else {
                 return None;
             };
             Some(status::Contribution {
-                name: track.name.clone(),
+                name: tracked.track.name.clone(),
                 points,
             })
         });
@@ -314,8 +317,8 @@ impl Explainer<'_> {
     /// The first service or check with weight 0 that keeps a node from holding the VIP.
     fn unmet_condition(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
         let mut tracks = self.tracks(vip, view).into_iter();
-        let (track, result, _) =
-            tracks.find(|(_, _, contribution)| *contribution == Contribution::Ineligible)?;
+        let TrackResult { track, result, .. } =
+            tracks.find(|tracked| tracked.contribution == Contribution::Ineligible)?;
         let name = &track.name;
         if let Some(number) = result.number {
             return Some(format!(

@@ -271,7 +271,7 @@ impl Reporter {
         }
         let channel = channel.as_str();
         let reason = reason.as_str();
-        if let Some(suppressed) = self.throttle.admit((channel, reason), clock::now()) {
+        if let Some(suppressed) = self.throttle.admit(channel, reason, clock::now()) {
             let from = from.map(|from| from.ip().to_string());
             Event::PeerRefused {
                 channel,
@@ -374,7 +374,7 @@ impl Reporter {
             .vip_conflicts
             .with([vip, source])
             .inc();
-        if let Some(suppressed) = self.throttle.admit(("conflict", source), clock::now()) {
+        if let Some(suppressed) = self.throttle.admit("conflict", source, clock::now()) {
             Event::VipConflict {
                 vip,
                 source,
@@ -402,7 +402,7 @@ impl Reporter {
                 let Some((service, backend)) = core.backend(backend) else {
                     return;
                 };
-                if let Some(suppressed) = self.throttle.admit(("no_port", ""), clock::now()) {
+                if let Some(suppressed) = self.throttle.admit("no_port", "", clock::now()) {
                     Event::BackendNoLocalPort {
                         service: service.name(),
                         backend: backend.name(),
@@ -436,7 +436,7 @@ impl Reporter {
                 let Some(service) = core.service(service).map(Service::name) else {
                     return;
                 };
-                if let Some(suppressed) = self.throttle.admit(("no_backend", ""), clock::now()) {
+                if let Some(suppressed) = self.throttle.admit("no_backend", "", clock::now()) {
                     Event::ServiceNoBackend {
                         service,
                         suppressed,
@@ -451,7 +451,7 @@ impl Reporter {
                 let Some(service) = core.service(id).map(Service::name) else {
                     return;
                 };
-                if self.throttle.admit(("full", ""), clock::now()).is_some() {
+                if self.throttle.admit("full", "", clock::now()).is_some() {
                     let source = main_source.map(|source| source.to_string());
                     Event::ServiceFull {
                         service,
@@ -467,7 +467,7 @@ impl Reporter {
                 };
                 if self
                     .throttle
-                    .admit(("source_limit", ""), clock::now())
+                    .admit("source_limit", "", clock::now())
                     .is_some()
                 {
                     Event::ServiceSourceLimit {
@@ -495,7 +495,7 @@ impl Reporter {
             return;
         }
         self.incidents.record_failed_connect(id, clock::now());
-        if let Some(suppressed) = self.throttle.admit(("connect", reason), clock::now()) {
+        if let Some(suppressed) = self.throttle.admit("connect", reason, clock::now()) {
             let service = service.name();
             let backend = backend.name();
             Event::BackendConnectFailed {

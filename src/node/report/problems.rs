@@ -708,7 +708,7 @@ impl Search<'_> {
         for backend in service.backends() {
             let addresses = backend.endpoints().iter().filter_map(Endpoint::address);
             let silent: Vec<_> = addresses
-                .filter(|address| self.traffic.is_silent((*address, backend.id())))
+                .filter(|address| self.traffic.is_silent((*address, backend.id()).into()))
                 .collect();
             if silent.is_empty() {
                 continue;

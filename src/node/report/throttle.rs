@@ -10,7 +10,11 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// The key by which log lines are rate-limited. It consists of static strings, so the number of
 /// keys is bounded.
-type Kind = (&'static str, &'static str);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Kind {
+    topic: &'static str,
+    detail: &'static str,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
@@ -21,8 +25,14 @@ pub(crate) struct Throttle {
 
 impl Throttle {
     /// `Some` if a line may be written now: how many of its kind were suppressed since the last
-    /// one.
-    pub(crate) fn admit(&mut self, kind: Kind, now: Time) -> Option<u64> {
+    /// one. Each `detail` of a `topic`, such as a reason, is a kind of its own.
+    pub(crate) fn admit(
+        &mut self,
+        topic: &'static str,
+        detail: &'static str,
+        now: Time,
+    ) -> Option<u64> {
+        let kind = Kind { topic, detail };
         match self.last.get_mut(&kind) {
             Some((written_at, suppressed)) if now.since(*written_at) < INTERVAL => {
                 *suppressed += 1;
@@ -44,11 +54,11 @@ mod tests {
     fn one_line_of_a_kind_in_ten_seconds_has_the_number_of_suppressed_lines() {
         let mut throttle = Throttle::default();
         let at = |seconds: u64| Time::from_nanos(seconds * 1_000_000_000);
-        assert_eq!(throttle.admit(("a", ""), at(1)), Some(0));
-        assert_eq!(throttle.admit(("a", ""), at(2)), None);
-        assert_eq!(throttle.admit(("a", ""), at(10)), None);
-        assert_eq!(throttle.admit(("b", ""), at(10)), Some(0), "another kind");
-        assert_eq!(throttle.admit(("a", ""), at(11)), Some(2));
-        assert_eq!(throttle.admit(("a", ""), at(21)), Some(0));
+        assert_eq!(throttle.admit("a", "", at(1)), Some(0));
+        assert_eq!(throttle.admit("a", "", at(2)), None);
+        assert_eq!(throttle.admit("a", "", at(10)), None);
+        assert_eq!(throttle.admit("b", "", at(10)), Some(0), "another kind");
+        assert_eq!(throttle.admit("a", "", at(11)), Some(2));
+        assert_eq!(throttle.admit("a", "", at(21)), Some(0));
     }
 }

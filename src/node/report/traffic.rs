@@ -102,7 +102,7 @@ impl TrafficWatch {
             .silences
             .iter()
             .filter(|(_, silence)| silence.period.is_some());
-        let backends: BTreeSet<_> = counting.map(|((_, backend), _)| *backend).collect();
+        let backends: BTreeSet<_> = counting.map(|(endpoint, _)| endpoint.backend).collect();
         let mut in_use = BTreeSet::new();
         for service in config.services.iter().filter(|service| service.replies) {
             if service

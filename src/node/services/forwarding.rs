@@ -33,6 +33,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// kernel's search for a free SNAT port can then fail.
 const CROWDED: usize = 40_000;
 
+/// A backend that has few source ports left at an address of a VIP.
+pub(super) struct CrowdedBackend {
+    pub(super) service: ServiceId,
+    pub(super) backend: BackendId,
+    pub(super) vip: IpAddr,
+}
+
 /// The forwarder process, and the state that it has reported.
 #[derive(Default)]
 pub(crate) struct Forwarding {
@@ -472,10 +479,10 @@ impl Forwarding {
                 address,
             })
         });
-        let crowded = self.crowded_backends().filter_map(|(_, backend, vip)| {
+        let crowded = self.crowded_backends().filter_map(|crowded| {
             Some(Problem::FewSourcePorts {
-                backend: core.backend(backend)?.into(),
-                vip,
+                backend: core.backend(crowded.backend)?.into(),
+                vip: crowded.vip,
             })
         });
         let obstructed = self
@@ -509,7 +516,7 @@ impl Forwarding {
     }
 
     /// The backends that have few source ports left at an address of a VIP.
-    pub(super) fn crowded_backends(&self) -> impl Iterator<Item = (ServiceId, BackendId, IpAddr)> {
+    pub(super) fn crowded_backends(&self) -> impl Iterator<Item = CrowdedBackend> {
         // Services with the same VIP and the same backend share their source ports.
         let ports = |count: &Count| (count.frontend.ip(), count.backend);
         let mut used = BTreeMap::new();
@@ -521,7 +528,11 @@ impl Forwarding {
             .filter(move |count| used[&ports(count)] >= CROWDED);
         crowded.filter_map(|count| {
             let &(service, backend) = self.owners.get(&(count.frontend, count.backend))?;
-            Some((service, backend, count.frontend.ip()))
+            Some(CrowdedBackend {
+                service,
+                backend,
+                vip: count.frontend.ip(),
+            })
         })
     }
 

@@ -86,7 +86,7 @@ impl Paths {
                 blocked: forwarding.blocked_services().collect(),
                 crowded: forwarding
                     .crowded_backends()
-                    .map(|(service, ..)| service)
+                    .map(|crowded| crowded.service)
                     .collect(),
             };
             let listeners = self.ports.update(sample, config, now);
@@ -109,8 +109,9 @@ impl Paths {
             // Ignore clients on this machine: they don't prove that the firewall lets remote
             // clients in.
             let clients = proxy.watch_clients(is_watched).into_iter();
-            let remote = clients.filter(|(_, client, at)| *client != at.ip() && is_remote(*client));
-            let remote = remote.map(|(service, _, at)| (service, at));
+            let remote = clients
+                .filter(|client| client.source != client.frontend.ip() && is_remote(client.source));
+            let remote = remote.map(|client| (client.service, client.frontend));
             let local = local_ports.into_iter().map(|at| (ServiceId::default(), at));
             let silent: BTreeSet<IpAddr> = core.silent_addresses().collect();
             let mut report = Clients {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::setup::example;
 use chinthe_config::Config;
-use chinthe_core::{Core, Input, Output, ResolvedAddress, Time};
+use chinthe_core::{Core, EndpointId, Input, Output, ResolvedAddress, Time};
 
 fn address(host: u8) -> SocketAddr {
     ([192, 0, 2, host], 80).into()
@@ -207,7 +207,7 @@ fn closed_addresses(core: &Core) -> Vec<SocketAddr> {
         .endpoints
         .iter()
         .filter(|(_, state)| pool.closes(**state));
-    closed.map(|((address, _), _)| *address).collect()
+    closed.map(|(endpoint, _)| endpoint.address).collect()
 }
 
 #[test]
@@ -238,7 +238,8 @@ fn two_backends_at_one_address_have_their_own_connections() {
             );
         }
         let pool = &core.pools()[&config.services[0].id];
-        let closes = |host, backend| pool.closes(pool.state_of((address(host), backend)));
+        let closes =
+            |host, backend| pool.closes(pool.state_of(EndpointId::new(address(host), backend)));
         assert_eq!(backends.map(|backend| closes(1, backend)), expected);
         let removed = chinthe_core::BackendId(1);
         assert!(

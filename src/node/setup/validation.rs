@@ -119,7 +119,11 @@ pub(crate) fn validate(
     let identity = find_node(&config)?;
     let open = |path: &Path| files.open(path);
     let secrets = config::read_secrets(&config::secret_path(&config), open)?;
-    let (token, certificate, interfaces) = check_host(&mut config, &identity, before, open)?;
+    let FromHost {
+        token,
+        certificate,
+        interfaces,
+    } = check_host(&mut config, &identity, before, open)?;
     let node = Node {
         config: config.into(),
         identity,
@@ -137,9 +141,15 @@ pub(crate) fn validate(
     })
 }
 
-/// What the node needs from its host: the admin server's token and certificate, and the interface of
-/// each VIP.
-type FromHost = (Option<Token>, Option<Certificate>, Vec<String>);
+/// What the node needs from its host.
+pub(crate) struct FromHost {
+    /// The admin server's token.
+    token: Option<Token>,
+    /// The admin server's certificate.
+    certificate: Option<Certificate>,
+    /// The interface of each VIP.
+    interfaces: Vec<String>,
+}
 
 /// Checks a parsed configuration against this host, and completes it for this node. `open` opens
 /// the files that it names.
@@ -174,7 +184,11 @@ pub(crate) fn check_host(
         Before::Crashed => {}
         Before::Running(running) => check_ports(config, identity, running)?,
     }
-    Ok((token, certificate, interfaces))
+    Ok(FromHost {
+        token,
+        certificate,
+        interfaces,
+    })
 }
 
 fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Result<(), Failure> {

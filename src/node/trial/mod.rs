@@ -52,12 +52,22 @@ pub fn check_host(
     Ok(())
 }
 
+/// A port that a node needs, after an attempt to bind it.
+pub struct TriedPort<'a> {
+    /// What the node needs the port for.
+    pub purpose: PortUse<'a>,
+    /// The address to bind.
+    pub address: SocketAddr,
+    /// The port's state, or the error of the bind.
+    pub state: io::Result<PortState>,
+}
+
 /// Each port that a node needs, with its state or the error of a bind.
 pub fn try_ports<'a>(
     config: &'a Config,
     identity: &Identity,
     baseline: Option<&Baseline>,
-) -> Vec<(PortUse<'a>, SocketAddr, io::Result<PortState>)> {
+) -> Vec<TriedPort<'a>> {
     let peers_at = |ip| SocketAddr::new(ip, chinthe_peers::PORT);
     let own_peers: Ports = baseline
         .iter()
@@ -68,18 +78,26 @@ pub fn try_ports<'a>(
         .map(|baseline| &baseline.running.ports - &baseline.missing_ports)
         .unwrap_or_default();
     let peers = peers_at(identity.address);
-    let mut ports = vec![(
-        PortUse::Peers,
-        peers,
-        try_port(Transport::Udp, peers, &own_peers),
-    )];
+    let mut ports = vec![TriedPort {
+        purpose: PortUse::Peers,
+        address: peers,
+        state: try_port(Transport::Udp, peers, &own_peers),
+    }];
     for (purpose, address) in admin_ports(config, identity.address) {
-        ports.push((purpose, address, try_admin_port(address, own_admin)));
+        ports.push(TriedPort {
+            purpose,
+            address,
+            state: try_admin_port(address, own_admin),
+        });
     }
     for service in &config.services {
         for &address in &service.listeners {
             let state = try_port(service.transport, address, &own_services);
-            ports.push((PortUse::Service(&service.name), address, state));
+            ports.push(TriedPort {
+                purpose: PortUse::Service(&service.name),
+                address,
+                state,
+            });
         }
     }
     ports

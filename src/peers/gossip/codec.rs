@@ -77,7 +77,11 @@ impl Codec {
     }
 
     fn filter_digest(&mut self, message: &[u8]) -> Option<Vec<u8>> {
-        let (header, count, mut rest) = split_at_digest(message)?;
+        let SplitMessage {
+            header,
+            count,
+            mut rest,
+        } = split_at_digest(message)?;
         let before = std::mem::take(&mut self.known);
         let mut kept = Vec::new();
         for _ in 0..count {
@@ -112,7 +116,11 @@ impl Codec {
     }
 
     fn complete_digest(&self, message: &[u8]) -> Option<Vec<u8>> {
-        let (header, count, rest) = split_at_digest(message)?;
+        let SplitMessage {
+            header,
+            count,
+            rest,
+        } = split_at_digest(message)?;
         let is_silent =
             |known: &&KnownInstance| known.alive_at.is_none_or(|at| at.elapsed() > SILENCE);
         let silent: Vec<_> = self
@@ -127,12 +135,25 @@ impl Codec {
     }
 }
 
-/// The bytes before a digest, the number of its entries, and the bytes from the first entry on.
-/// `None` for a message without a digest. chitchat doesn't export that type.
-fn split_at_digest(message: &[u8]) -> Option<(&[u8], u16, &[u8])> {
+/// A message that is split at its digest.
+struct SplitMessage<'a> {
+    /// The bytes before the digest.
+    header: &'a [u8],
+    /// The number of the digest's entries.
+    count: u16,
+    /// The bytes from the first entry on.
+    rest: &'a [u8],
+}
+
+/// Returns `None` for a message without a digest. chitchat doesn't export that type.
+fn split_at_digest(message: &[u8]) -> Option<SplitMessage<'_>> {
     let (header, mut rest) = message.split_at_checked(HEADER.len() + 1)?;
     let count = u16::deserialize(&mut rest).ok()?;
-    matches!(header, [.., 0 | 1]).then_some((header, count, rest))
+    matches!(header, [.., 0 | 1]).then_some(SplitMessage {
+        header,
+        count,
+        rest,
+    })
 }
 
 fn compress(bytes: &[u8]) -> Option<Vec<u8>> {

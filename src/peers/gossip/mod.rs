@@ -166,7 +166,11 @@ impl Gossip {
     /// Passes on a datagram of [`Channel::Gossip`]. Never blocks: the datagram is dropped and
     /// counted if the queue is full.
     pub fn receive(&self, datagram: Vec<u8>, from: SocketAddr) {
-        if self.inbox.try_send((datagram, from)).is_err() {
+        let datagram = Datagram {
+            bytes: datagram,
+            from,
+        };
+        if self.inbox.try_send(datagram).is_err() {
             self.shared.busy.fetch_add(1, Ordering::Relaxed);
         }
     }

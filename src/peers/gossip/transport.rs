@@ -17,7 +17,10 @@ use chinthe_wire::seal::{Envelope, Opened, Reject, Route};
 use super::{Dropped, Report, Reporter, SendDatagram, Shared, codec};
 
 /// A datagram and its sender's address.
-pub(super) type Datagram = (Vec<u8>, SocketAddr);
+pub(super) struct Datagram {
+    pub(super) bytes: Vec<u8>,
+    pub(super) from: SocketAddr,
+}
 
 /// How many peers can wait for an answer to their proof. The next round of gossip finds the others.
 const MAX_PROVEN: usize = 64;
@@ -233,7 +236,11 @@ impl Socket for SealedSocket {
         self.channel.received.notify_one();
         let mut inbox = self.channel.inbox.lock().await;
         loop {
-            let Some((datagram, from)) = inbox.recv().await else {
+            let Some(Datagram {
+                bytes: datagram,
+                from,
+            }) = inbox.recv().await
+            else {
                 // The handle was dropped, which also ends the instance. An error would be logged as
                 // a failure.
                 return std::future::pending().await;

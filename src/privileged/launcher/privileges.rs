@@ -14,7 +14,7 @@ use rustix::thread::{
 };
 
 use super::seccomp;
-use chinthe_config::files::is_mapped;
+use chinthe_config::files::{Owner, is_mapped};
 
 /// The users that a daemon started by root tries to become if the configuration names none. The
 /// first one that exists is used.
@@ -125,11 +125,11 @@ impl User {
     /// The user and group ids that should own the secret and the control socket. `None` leaves them
     /// to the calling user. That includes a daemon that runs as `nobody`, because other services
     /// share that user.
-    pub fn owner(&self) -> Option<(u32, u32)> {
+    pub fn owner(&self) -> Option<Owner> {
         if self.name() == Some("nobody") {
             None
         } else {
-            self.ids()
+            self.ids().map(|(user, group)| Owner { user, group })
         }
     }
 

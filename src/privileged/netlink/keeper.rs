@@ -11,7 +11,9 @@ use std::sync::Arc;
 use rustix::net::netlink::NETFILTER;
 
 use super::comparison::Digests;
-use super::nf_tables::{Batch, TableName, encode_together, read_changes, watch_changes};
+use super::nf_tables::{
+    Batch, TableName, WatchedTable, encode_together, read_changes, watch_changes,
+};
 use super::renewal::Renewer;
 use super::requests::{PendingReply, Requests};
 use super::{Reply, adopt_socket, request};
@@ -139,10 +141,11 @@ impl Keeper {
             .iter()
             .filter(|(group, _)| matches!(group, Group::Main(_)));
         let tables = main.flat_map(|(group, desired)| {
-            desired
-                .tables
-                .iter()
-                .map(|batch| (*group, batch.family, &batch.table))
+            desired.tables.iter().map(|batch| WatchedTable {
+                key: *group,
+                family: batch.family,
+                name: &batch.table,
+            })
         });
         let tables: Vec<_> = tables.collect();
         let (changed, has_lost) = read_changes(events, &tables, self.requests.port());

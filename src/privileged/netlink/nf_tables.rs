@@ -705,17 +705,24 @@ pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
+/// A table whose changes [`read_changes`] reports under `key`.
+pub(crate) struct WatchedTable<'a, K> {
+    pub(crate) key: K,
+    pub(crate) family: Family,
+    pub(crate) name: &'a TableName,
+}
+
 /// Reads all queued nftables events. Returns the keys of the `tables` that a socket other than
 /// `own_port` has changed, and whether events were lost.
 pub(crate) fn read_changes<K: Ord + Copy>(
     events: &OwnedFd,
-    tables: &[(K, Family, &TableName)],
+    tables: &[WatchedTable<'_, K>],
     own_port: u32,
 ) -> (BTreeSet<K>, bool) {
     let mut changed = BTreeSet::new();
     let has_lost = read_events(events, |packet| {
-        for (key, family, table) in tables {
-            if changed_families(packet, table, &[own_port]).contains(family) {
+        for WatchedTable { key, family, name } in tables {
+            if changed_families(packet, name, &[own_port]).contains(family) {
                 changed.insert(*key);
             }
         }

@@ -128,7 +128,11 @@ impl WorkerContext {
             self.shared.accepted.try_lock(),
         ) && noted.len() < MOST_NOTED
         {
-            noted.push((self.service_id(service), source.ip(), frontend));
+            noted.push(AcceptedClient {
+                service: self.service_id(service),
+                source: source.ip(),
+                frontend,
+            });
         }
     }
 
@@ -375,5 +379,13 @@ pub(crate) struct WorkerShared {
     pub(crate) accepted: Mutex<Vec<AcceptedClient>>,
 }
 
-/// The service of a TCP client, the client's address, and the address to which it has connected.
-pub type AcceptedClient = (ServiceId, IpAddr, SocketAddr);
+/// A TCP client that a worker has accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct AcceptedClient {
+    /// The client's service.
+    pub service: ServiceId,
+    /// The client's address.
+    pub source: IpAddr,
+    /// The address to which the client has connected.
+    pub frontend: SocketAddr,
+}

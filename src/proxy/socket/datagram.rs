@@ -75,12 +75,18 @@ pub(crate) fn request_targets(socket: &Socket, address: SocketAddr) -> io::Resul
     }
 }
 
-/// Receives one datagram. Returns its length, its sender and its target.
+/// A datagram that [`receive`] has written to the buffer.
+pub(crate) struct Received {
+    /// In bytes.
+    pub(crate) length: usize,
+    pub(crate) sender: SocketAddr,
+    /// The datagram's destination address.
+    pub(crate) target: IpAddr,
+}
+
+/// Receives one datagram.
 #[allow(unsafe_code)]
-pub(crate) fn receive(
-    socket: &Socket,
-    buffer: &mut [u8],
-) -> io::Result<(usize, SocketAddr, IpAddr)> {
+pub(crate) fn receive(socket: &Socket, buffer: &mut [u8]) -> io::Result<Received> {
     let mut control = Control([0; 40]);
     let mut data = libc::iovec {
         iov_base: buffer.as_mut_ptr().cast(),
@@ -108,7 +114,11 @@ pub(crate) fn receive(
         SocketAddr::V4(_) => control.bytes::<4>(IPV4_AT).into(),
         SocketAddr::V6(_) => control.bytes::<16>(IPV6_AT).into(),
     };
-    Ok((length, sender, target))
+    Ok(Received {
+        length,
+        sender,
+        target,
+    })
 }
 
 /// How many bytes of the socket's send buffer are in use.

@@ -526,7 +526,7 @@ impl Connection {
         let backend = match &self.stage {
             Stage::Relaying(relay) => relay
                 .backend_address()
-                .map(|address| (relay.endpoint().1, address)),
+                .map(|address| (relay.endpoint().backend, address)),
             Stage::Accepted
             | Stage::Connecting(_)
             | Stage::Queued(_)

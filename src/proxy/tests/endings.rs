@@ -15,7 +15,7 @@ use super::harness::{
 };
 use crate::{Bytes, Ending, Pool, Rejection};
 use chinthe_config::Timeouts;
-use chinthe_core::{BackendId, EndpointState};
+use chinthe_core::{BackendId, EndpointId, EndpointState};
 
 const SHORT: Duration = Duration::from_millis(150);
 
@@ -344,7 +344,11 @@ fn connections_to_a_closed_backend_end_and_others_continue() {
     exchange_byte(&mut to_second);
     let pool = Pool {
         targets: targets(&[(first.address, 1), (second.address, 1)]).split_off(1),
-        endpoints: [((second.address, BackendId(1)), EndpointState::Alive)].into(),
+        endpoints: [(
+            EndpointId::new(second.address, BackendId(1)),
+            EndpointState::Alive,
+        )]
+        .into(),
         closes_lost: true,
         ..Pool::default()
     };

@@ -13,7 +13,7 @@ use crate::context::WorkerContext;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
 use crate::model::report::{ProxyReport, Rejection, ReportLimiter};
-use crate::socket::datagram;
+use crate::socket::datagram::{self, Received};
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use chinthe_core::Time;
@@ -93,13 +93,21 @@ impl Sessions {
         buffer.resize(LONGEST, 0);
         for _ in 0..DATAGRAMS_PER_TURN {
             match datagram::receive(&listener.socket, &mut buffer) {
-                Ok((length, address, target)) if buffer[..length] == *path_check::QUESTION => {
+                Ok(Received {
+                    length,
+                    sender,
+                    target,
+                }) if buffer[..length] == *path_check::QUESTION => {
                     // The other node repeats its question.
-                    let _ = datagram::send(&listener.socket, path_check::ANSWER, target, address);
+                    let _ = datagram::send(&listener.socket, path_check::ANSWER, target, sender);
                 }
-                Ok((length, address, target)) => {
+                Ok(Received {
+                    length,
+                    sender,
+                    target,
+                }) => {
                     let client = Client {
-                        address,
+                        address: sender,
                         frontend: (target, port).into(),
                         listener: listener.number,
                     };

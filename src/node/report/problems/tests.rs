@@ -261,7 +261,7 @@ impl Pair {
         let id = backend_id("myweb", backend);
         let mut backends = self.own.core.services()[0].backends().iter();
         let backend = backends.find(|backend| backend.id() == id).unwrap();
-        let endpoint = (backend.endpoints()[0].address().unwrap(), id);
+        let endpoint = (backend.endpoints()[0].address().unwrap(), id).into();
         for _ in 0..seconds {
             let streak = self.counters.streaks.entry(endpoint).or_default();
             streak.connections += unanswered;

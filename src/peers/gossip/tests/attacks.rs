@@ -59,14 +59,14 @@ impl Attacker {
     async fn prove(&mut self, to: SocketAddr) {
         self.seal_and_send(b"", to);
         loop {
-            let (datagram, from) = self
+            let Datagram { bytes, from } = self
                 .inbox
                 .recv()
                 .await
                 .expect("the network keeps the sender");
             if from == to
                 && let Ok(Opened::Reply(proof)) = self.envelope.open(
-                    &datagram,
+                    &bytes,
                     Route {
                         from: to.ip(),
                         to: address(66).ip(),

@@ -21,7 +21,11 @@ pub(super) const CLUSTER: &str = "web";
 pub(super) struct Network(Mutex<State>);
 
 /// A datagram with its sender and its recipient.
-type Recorded = (SocketAddr, SocketAddr, Vec<u8>);
+struct Recorded {
+    from: SocketAddr,
+    to: SocketAddr,
+    bytes: Vec<u8>,
+}
 
 #[derive(Default)]
 struct State {
@@ -68,16 +72,20 @@ impl Network {
         let recorded = lock(&self.0).recorded.take().unwrap_or_default();
         let received = recorded
             .into_iter()
-            .filter(|(_, to, _)| *to == address(number));
+            .filter(|datagram| datagram.to == address(number));
         received
-            .map(|(from, _, datagram)| (from, datagram))
+            .map(|datagram| (datagram.from, datagram.bytes))
             .collect()
     }
 
     pub(super) fn send(&self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) {
         let mut state = lock(&self.0);
         if let Some(recorded) = &mut state.recorded {
-            recorded.push((from, to, datagram.to_vec()));
+            recorded.push(Recorded {
+                from,
+                to,
+                bytes: datagram.to_vec(),
+            });
         }
         state.random = state
             .random
@@ -88,7 +96,10 @@ impl Network {
             return;
         }
         if let Some(inbox) = state.inboxes.get(&to) {
-            let _ = inbox.try_send((datagram.to_vec(), from));
+            let _ = inbox.try_send(Datagram {
+                bytes: datagram.to_vec(),
+                from,
+            });
         }
     }
 }

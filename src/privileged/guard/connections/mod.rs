@@ -15,7 +15,10 @@ use crate::netlink::requests::task_result;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipIndex, VipReport};
 
 /// The report for each VIP, and the first error.
-type Counts = (Vec<Report>, io::Result<()>);
+struct Counts {
+    reports: Vec<Report>,
+    result: io::Result<()>,
+}
 
 #[derive(Default)]
 pub(crate) struct Connections {
@@ -51,8 +54,8 @@ impl Connections {
     /// Waits for the thread that counts and resets connections, and reports its counts. Never
     /// returns if it isn't running.
     pub(crate) async fn await_result(&mut self, reporter: &Reporter) {
-        let (counts, result) = task_result(&mut self.running).await;
-        for report in &counts {
+        let Counts { reports, result } = task_result(&mut self.running).await;
+        for report in &reports {
             reporter.add(report);
         }
         if let Err(error) = result
@@ -83,7 +86,7 @@ fn carry_out(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
             .as_ref()
             .map_or(0, |sockets| sockets.count(vip, reset, daemon_user))
     };
-    let counts = orders
+    let reports = orders
         .iter()
         .map(|(vip, reset)| Report::Vip(vip.id, VipReport::Connections(*reset, count(vip, *reset))))
         .collect();
@@ -92,5 +95,6 @@ fn carry_out(orders: &[(GuardVip, Reset)], daemon_user: Option<u32>) -> Counts {
             .iter()
             .try_for_each(|(vip, reset)| sockets.reset(vip, *reset, daemon_user))
     };
-    (counts, sockets.and_then(reset))
+    let result = sockets.and_then(reset);
+    Counts { reports, result }
 }

@@ -28,7 +28,9 @@ use crate::guard::interfaces::Interfaces;
 use crate::guard::protocol::GuardConfig;
 use crate::guard::reporter::Reporter;
 use crate::launcher::channel::async_socket;
-use crate::netlink::nf_tables::{Batch, Family, TableName, read_changes, watch_changes};
+use crate::netlink::nf_tables::{
+    Batch, Family, TableName, WatchedTable, read_changes, watch_changes,
+};
 use chinthe_config::ServedPorts;
 use chinthe_core::guard::{Guard, GuardEvent, GuardedVip, Part, Report, VipIndex};
 use chinthe_wire::beacon;
@@ -251,7 +253,11 @@ impl Firewall {
         if let Some(socket) = self.changes.as_ref()
             && rules_changed
         {
-            let fence = [((), Family::Netdev, &self.table)];
+            let fence = [WatchedTable {
+                key: (),
+                family: Family::Netdev,
+                name: &self.table,
+            }];
             let (changed, has_lost) = read_changes(socket.get_ref(), &fence, self.fence.port());
             is_fence_changed = !changed.is_empty();
             if has_lost {

@@ -24,7 +24,7 @@ use rtnetlink::packet_route::route::{
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::source_routing::{Entry, Path};
+use super::source_routing::{Entry, Network, Path};
 use super::{ANY_ROUTE, InterfaceAddress, LOOPBACK, PROTOCOL, Refusals};
 use crate::netlink::requests::Requests;
 use chinthe_config::Route;
@@ -224,7 +224,7 @@ impl Batch {
                 // An interface that is gone or down needs no routes.
                 let harmless = &[ENODEV, ENETDOWN, ENETUNREACH];
                 self.push(
-                    destination.0,
+                    destination.first,
                     message,
                     NLM_F_CREATE | NLM_F_REPLACE,
                     harmless,
@@ -245,7 +245,7 @@ impl Batch {
                 destination,
             } => {
                 let message = DelRoute(table_route(path, table, destination));
-                self.push(destination.0, message, 0, &[ESRCH, ENOENT, ENODEV]);
+                self.push(destination.first, message, 0, &[ESRCH, ENOENT, ENODEV]);
             }
             Entry::Rule { source, table } => {
                 self.remove_rule(source, rule_message(source, table, RULE_PRIORITY));
@@ -421,12 +421,12 @@ pub(super) fn route_message(interface: u32, address: IpAddr, prefix: u8) -> Rout
     message
 }
 
-fn table_route(path: Path, table: u32, (destination, prefix): (IpAddr, u8)) -> RouteMessage {
-    let mut message = route_message(0, destination, prefix);
+fn table_route(path: Path, table: u32, destination: Network) -> RouteMessage {
+    let mut message = route_message(0, destination.first, destination.prefix);
     message.header.table = RouteHeader::RT_TABLE_UNSPEC;
     message.attributes = vec![
         RouteAttribute::Table(table),
-        RouteAttribute::Destination(destination.into()),
+        RouteAttribute::Destination(destination.first.into()),
     ];
     match path {
         Path::Link(interface) => message.attributes.push(RouteAttribute::Oif(interface)),

@@ -32,7 +32,21 @@ const FIRST_TABLE: u32 = 7_780_000;
 const TABLES_PER_INSTANCE: u32 = 1000;
 
 /// The first address and the prefix length of a network.
-type Network = (IpAddr, u8);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Network {
+    pub(crate) first: IpAddr,
+    pub(crate) prefix: u8,
+}
+
+impl Network {
+    fn new(first: IpAddr, prefix: u8) -> Self {
+        Self { first, prefix }
+    }
+
+    fn contains(self, address: IpAddr) -> bool {
+        subnet(address, self.prefix) == self.first
+    }
+}
 
 /// A route or a rule of the source routing. The variants are ordered so that sorted entries can be
 /// added one after the other: link routes, routes through gateways, then rules.
@@ -79,7 +93,7 @@ pub(crate) fn present(kernel: &Tables, numbers: &Range<u32>) -> BTreeSet<Entry> 
             Entry::Route {
                 path,
                 table: route.table,
-                destination: (route.destination, route.prefix),
+                destination: Network::new(route.destination, route.prefix),
             }
         });
     let rules = kernel
@@ -107,7 +121,7 @@ pub(crate) fn needed(
         .map(|address| {
             (
                 address.interface,
-                (subnet(address.ip, address.prefix), address.prefix),
+                Network::new(subnet(address.ip, address.prefix), address.prefix),
             )
         })
         .collect();
@@ -126,11 +140,11 @@ fn plan(
     let mut entries = BTreeSet::new();
     let mut subnets = BTreeSet::new();
     for vip in vips.iter().copied().filter(IpAddr::is_ipv4) {
-        let around = || own.iter().filter(|(_, network)| contains(*network, vip));
+        let around = || own.iter().filter(|(_, network)| network.contains(vip));
         let shared = around().any(|(other, _)| *other != interface);
         // Take the subnet from the VIP's own interface if that has an address in it, and otherwise
         // the longest matching prefix.
-        let best = around().max_by_key(|(other, (_, prefix))| (*other == interface, *prefix));
+        let best = around().max_by_key(|(other, network)| (*other == interface, network.prefix));
         if let Some((_, network)) = best
             && shared
         {
@@ -150,10 +164,10 @@ fn plan(
     for route in main.into_iter().filter(|route| route.destination.is_ipv4()) {
         let mut gateways = route.paths.iter().filter_map(|(_, gateway)| *gateway);
         let gateway =
-            gateways.find(|gateway| subnets.iter().any(|network| contains(*network, *gateway)));
+            gateways.find(|gateway| subnets.iter().any(|network| network.contains(*gateway)));
         let path = gateway.map_or(Path::Throw, |gateway| Path::Gateway(interface, gateway));
         paths
-            .entry((route.destination, route.prefix))
+            .entry(Network::new(route.destination, route.prefix))
             .or_insert(path);
     }
     let used: Vec<Network> = paths
@@ -161,9 +175,10 @@ fn plan(
         .filter(|(_, path)| **path != Path::Throw)
         .map(|(network, _)| *network)
         .collect();
-    paths.retain(|(first, prefix), _| {
-        used.iter()
-            .any(|network| network.1 <= *prefix && contains(*network, *first))
+    paths.retain(|destination, _| {
+        used.iter().any(|network| {
+            network.prefix <= destination.prefix && network.contains(destination.first)
+        })
     });
     entries.extend(paths.into_iter().map(|(destination, path)| Entry::Route {
         path,
@@ -171,10 +186,6 @@ fn plan(
         destination,
     }));
     entries
-}
-
-fn contains((first, prefix): Network, address: IpAddr) -> bool {
-    subnet(address, prefix) == first
 }
 
 #[cfg(test)]
@@ -197,8 +208,8 @@ mod tests {
 
     #[test]
     fn only_a_shared_subnet_gets_a_table_and_only_its_gateways_change_the_interface() {
-        let shared = (ip("192.0.2.0"), 24);
-        let containers = (ip("172.17.0.0"), 16);
+        let shared = Network::new(ip("192.0.2.0"), 24);
+        let containers = Network::new(ip("172.17.0.0"), 16);
         let mut routes = vec![
             route("192.0.2.0", 24, 0, (2, None)),
             route("172.17.0.0", 16, 0, (4, None)),
@@ -217,7 +228,10 @@ mod tests {
             source: ip("192.0.2.69"),
             table: 9,
         };
-        let default = to((ip("0.0.0.0"), 0), Path::Gateway(3, ip("192.0.2.1")));
+        let default = to(
+            Network::new(ip("0.0.0.0"), 0),
+            Path::Gateway(3, ip("192.0.2.1")),
+        );
 
         assert_eq!(entries(&[(3, shared), (4, containers)], &routes), []);
         for own in [&[(2, shared), (3, shared)][..], &[(2, shared)]] {

@@ -23,7 +23,11 @@ const MAX_REQUESTS: usize = 256;
 const PERIOD: Duration = Duration::from_millis(50);
 
 /// A machine's address, and its MAC address if it is known.
-type Recipient = (IpAddr, Option<Mac>);
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Recipient {
+    address: IpAddr,
+    mac: Option<Mac>,
+}
 
 /// Sends the direct ARP and ND requests that follow an announcement, with a rate limit.
 #[derive(Default)]
@@ -53,15 +57,20 @@ impl DirectRequests {
         // the kernel's, because it is more recent.
         let mut known: BTreeMap<IpAddr, Option<Mac>> =
             in_kernel.chain(reachability.machines(at)).collect();
-        let gateways = routing
-            .gateways(open.link.index)
-            .map(|gateway| (gateway, known.remove(&gateway).flatten()));
+        let gateways = routing.gateways(open.link.index).map(|address| Recipient {
+            address,
+            mac: known.remove(&address).flatten(),
+        });
         let mut gateways: Vec<Recipient> = gateways.collect();
         // Skip machines without a known MAC address, and the cluster's own nodes, which accept
         // gratuitous ARP.
         known.retain(|_, mac| mac.is_some_and(|mac| !reachability.nodes().contains(&mac)));
-        gateways.retain(|(gateway, _)| !vips.contains(gateway));
-        for (vip, (address, mac)) in self.choose(vips, &gateways, &Vec::from_iter(known), now()) {
+        gateways.retain(|gateway| !vips.contains(&gateway.address));
+        let others: Vec<_> = known
+            .into_iter()
+            .map(|(address, mac)| Recipient { address, mac })
+            .collect();
+        for (vip, Recipient { address, mac }) in self.choose(vips, &gateways, &others, now()) {
             // Ignore a send error: the announcement before it has already reported that the
             // interface can't send.
             let _ = open.neighbours.ask_from(vip, address, mac);
@@ -84,12 +93,12 @@ impl DirectRequests {
         let mut requests = Vec::new();
         for is_version in [IpAddr::is_ipv4, IpAddr::is_ipv6] {
             let vips: Vec<IpAddr> = vips.iter().copied().filter(is_version).collect();
-            let mut gateways = gateways.iter().filter(|(address, _)| is_version(address));
+            let mut gateways = gateways.iter().filter(|to| is_version(&to.address));
             for gateway in gateways.by_ref().take(MAX_GATEWAYS) {
                 requests.extend(vips.iter().map(|vip| (*vip, *gateway)));
             }
             let others: Vec<&Recipient> = gateways
-                .chain(others.iter().filter(|(address, _)| is_version(address)))
+                .chain(others.iter().filter(|to| is_version(&to.address)))
                 .collect();
             let pairs = vips.len() * others.len();
             // Use at most half of the limit, to leave some for the other IP version and for other
@@ -120,12 +129,13 @@ mod tests {
         let vips: Vec<IpAddr> = (1..=20)
             .map(|host| IpAddr::from([192, 0, 2, host]))
             .collect();
+        let recipient = |address| Recipient { address, mac: None };
         let others: Vec<Recipient> = (101..=130)
-            .map(|host| (IpAddr::from([192, 0, 2, host]), None))
+            .map(|host| recipient(IpAddr::from([192, 0, 2, host])))
             .collect();
         let gateways = [
-            (IpAddr::from([192, 0, 2, 254]), None),
-            ("fe80::1".parse().expect("an address"), None),
+            recipient(IpAddr::from([192, 0, 2, 254])),
+            recipient("fe80::1".parse().expect("an address")),
         ];
         let mut requests = DirectRequests::default();
         let mut all = BTreeSet::new();
