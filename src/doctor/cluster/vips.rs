@@ -103,7 +103,6 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                     "repair the connection to that node first; `chinthe status` there shows whether chinthe holds it",
                 );
             }
-            let mac = mac.0.map(|byte| format!("{byte:02x}")).join(":");
             Finding::error(
                 format!("`{name}`: {ip} is used by another machine, {mac}"),
                 hint,

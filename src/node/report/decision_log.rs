@@ -9,9 +9,7 @@ use std::time::Duration;
 use tracing::{Level, debug, enabled, trace};
 
 use chinthe_core::guard::VipOrder;
-use chinthe_core::{
-    Advertisement, Core, Input, Mac, MemberId, Message, Output, Time, VipId, VipState,
-};
+use chinthe_core::{Advertisement, Core, Input, MemberId, Message, Output, Time, VipId, VipState};
 use chinthe_privileged::clock;
 use chinthe_report::status::Status;
 
@@ -66,7 +64,7 @@ impl DecisionLog {
             Input::AddressAnswered { vip, mac, by_ip } => {
                 debug!(
                     vip = vip_name(core, *vip),
-                    mac = mac_text(*mac),
+                    mac = mac.to_string(),
                     answers_ping = by_ip,
                     "another machine answers for the address"
                 );
@@ -206,7 +204,9 @@ impl DecisionLog {
                 "probe",
                 format!(
                     "send it to {}",
-                    target.mac.map_or("all machines".to_owned(), mac_text)
+                    target
+                        .mac
+                        .map_or("all machines".to_owned(), |mac| mac.to_string())
                 ),
             ),
             VipOrder::Announce { .. } => ("announcement", "send it".to_owned()),
@@ -216,12 +216,15 @@ impl DecisionLog {
                 "ring",
                 format!(
                     "the next node is {}",
-                    ring.next.map_or("none".to_owned(), mac_text)
+                    ring.next.map_or("none".to_owned(), |mac| mac.to_string())
                 ),
             ),
             VipOrder::SetPeer(peer) => (
                 "spread check",
-                format!("the peer is {}", peer.map_or("none".to_owned(), mac_text)),
+                format!(
+                    "the peer is {}",
+                    peer.map_or("none".to_owned(), |mac| mac.to_string())
+                ),
             ),
             VipOrder::Reset(reset) => ("connections", format!("{reset:?}")),
         };
@@ -273,8 +276,4 @@ fn vip_name(core: &Core, id: VipId) -> &str {
 /// The name of another node.
 fn node_name(core: &Core, id: MemberId) -> &str {
     core.roster().get(id).map_or("unknown", |node| &node.name)
-}
-
-fn mac_text(Mac(bytes): Mac) -> String {
-    bytes.map(|byte| format!("{byte:02x}")).join(":")
 }

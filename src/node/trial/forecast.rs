@@ -513,7 +513,7 @@ fn no_result(check: &str) -> Failure {
 fn address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> Option<Failure> {
     let mut owners = vip.ips().filter_map(|ip| used.get_key_value(&ip));
     let (ip, owner) = owners.find(|(_, owner)| owner.has_replied == has_replied)?;
-    let mac = owner.mac.0.map(|byte| format!("{byte:02x}")).join(":");
+    let mac = owner.mac;
     let verb = if has_replied { "is" } else { "was recently" };
     Some(Failure::new(
         format!(
