@@ -182,8 +182,8 @@ fn add_frontend(families: &mut Families<'_>, service: &Service, limit: u64) {
             ),
             (
                 "haproxy_frontend_denied_sessions_total",
-                &0,
-                "Sessions refused by a rule; always 0.",
+                &rejected(service, Rejection::NotAllowed),
+                "Connections refused because the service doesn't allow their client's address.",
             ),
             (
                 "haproxy_frontend_internal_errors_total",
@@ -208,8 +208,8 @@ fn add_backend(families: &mut Families<'_>, service: &Service, limit: u64, downs
     });
     let connects: u64 = traffic.connect_duration.count();
     let connect_time = traffic.connect_duration.sum.as_secs_f64() / connects.max(1) as f64;
-    let response_time = traffic.first_byte.sum.as_secs_f64()
-        / sum(&|server| server.traffic().replies).max(1) as f64;
+    let replies: u64 = traffic.first_byte.count();
+    let response_time = traffic.first_byte.sum.as_secs_f64() / replies.max(1) as f64;
 
     for (state, is_current) in [("UP", service.up), ("DOWN", !service.up)] {
         families.add(
