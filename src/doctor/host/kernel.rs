@@ -119,7 +119,7 @@ fn check_limits(case: &Case) -> Vec<Finding> {
     findings
 }
 
-/// The id of the process that has opened the admin socket.
+/// The id of the process that has accepted the latest client of the admin socket.
 fn daemon_process(case: &Case) -> Option<i32> {
     let socket = UnixStream::connect(case.config.admin.socket.as_ref()?).ok()?;
     let process = rustix::net::sockopt::socket_peercred(&socket).ok()?.pid;

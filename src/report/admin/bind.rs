@@ -22,7 +22,7 @@ use chinthe_config::files::{Handle, Owner};
 /// changes over the socket need no token.
 const SOCKET_MODE: u32 = 0o660;
 /// The length of the kernel's queue of new connections.
-const BACKLOG: i32 = 64;
+pub(super) const BACKLOG: i32 = 64;
 
 /// Why the admin server has no Unix socket. The directory of the socket may have been created.
 #[derive(Debug, thiserror::Error)]

@@ -151,6 +151,10 @@ async fn serve_with_limits(
         };
         let next = async || {
             let (stream, _) = socket.accept().await?;
+            // `doctor` finds the daemon by `SO_PEERCRED`, which names the last process that has
+            // called `listen`. After an upgrade that would be the old daemon. Only the daemon that
+            // accepts clients may repeat the call, because a new one can still fail to start.
+            let _ = SockRef::from(&socket).listen(super::bind::BACKLOG);
             let uid = stream.peer_cred().ok().map(|peer| peer.uid());
             Ok((stream, Transport::Socket(uid)))
         };

@@ -141,6 +141,10 @@ fn upgrade_repeatedly(sandbox: Sandbox, upgrades: usize, plan: ClientPlan) -> Ou
     cluster.wait_for("a status without problems", || {
         run(ha1, &["status"]).is_ok()
     })?;
+    // `doctor` reads the limits and the priority of the new process.
+    let config = ha1.config().display().to_string();
+    let (Ok(findings) | Err(findings)) = run(ha1, &["doctor", "--config", &config]);
+    assert!(findings.contains("the daemon may open"), "{findings}");
     cluster.moves_to("ha2", |_| ha1.kill9_daemon())?;
     Ok(())
 }
