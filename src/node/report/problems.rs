@@ -814,6 +814,9 @@ impl Search<'_> {
                 Unusable::DrainedByAgent
             }
             _ if backend.is_drained_by_agent() => Unusable::DrainedByCheck,
+            _ if backend.last_checks_failed() && backend.settings().has_no_check => {
+                Unusable::Refuses
+            }
             _ if backend.last_checks_failed() => Unusable::FailedCheck,
             _ if self.traffic.full_backends.contains_key(&backend.id()) => Unusable::Full,
             _ if self

@@ -934,3 +934,23 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
         assert_eq!(outages("db"), [None; 3], "{node}");
     }
 }
+
+#[test]
+fn a_backend_without_a_check_is_not_said_to_fail_one() {
+    let mut pair = Pair::with(&[(
+        "path_check = false",
+        "path_check = false\ncheck = { type = 'none' }",
+    )]);
+    pair.set("web2", OverrideValue::State(AdminState::Drain));
+    pair.handle(Input::HealthChecked {
+        age: Duration::ZERO,
+        backend: backend_id("myweb", "web1"),
+        address: Some(([192, 168, 56, 11], 80).into()),
+        failure: Some(CheckFailure::Refused),
+    });
+    let message = &pair.messages()[0];
+    assert!(
+        message.contains("`web1` does not accept connections"),
+        "{message}"
+    );
+}
