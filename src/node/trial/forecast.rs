@@ -67,10 +67,7 @@ pub(super) fn predict(
     let unfit = config.vips.iter().filter(|vip| !prediction.can_hold(vip));
     let unfit_groups: BTreeSet<_> = unfit.map(Vip::elected_as).collect();
 
-    let mut services = Vec::from_iter(&config.services);
-    services.sort_by_key(|service| service.id);
-    let mut vips = Vec::from_iter(&config.vips);
-    vips.sort_by_key(|vip| vip.id);
+    let (services, vips) = subjects(config);
     let of_services = services
         .iter()
         .map(|service| prediction.of_service(service, &unfit_groups));
@@ -100,25 +97,26 @@ pub(super) fn predict(
     }
 }
 
+/// The services and the VIPs in the order of [`Forecast::outlooks`], which is the same on all nodes.
+fn subjects(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
+    let mut services = Vec::from_iter(&config.services);
+    services.sort_by_key(|service| service.id);
+    let mut vips = Vec::from_iter(&config.vips);
+    vips.sort_by_key(|vip| vip.id);
+    (services, vips)
+}
+
 impl Forecast {
     /// Adds that the host's firewall would drop all clients of these services of `config`. The caller
     /// finds that out, because a daemon may not read the rules.
     pub fn add_blocked_services(&mut self, config: &Config, blocked: &[ServiceId]) {
         let mut outlooks: Vec<char> = self.outlooks.chars().collect();
-        outlooks.resize(
-            config.services.len() + config.vips.len(),
-            char::from(Outlook::Idle as u8),
-        );
-        for service in config
-            .services
-            .iter()
-            .filter(|service| blocked.contains(&service.id))
-        {
-            let subject = config
-                .services
-                .iter()
-                .filter(|other| other.id < service.id)
-                .count();
+        let (services, vips) = subjects(config);
+        outlooks.resize(services.len() + vips.len(), char::from(Outlook::Idle as u8));
+        for (subject, service) in services.into_iter().enumerate() {
+            if !blocked.contains(&service.id) {
+                continue;
+            }
             if self.outlook(subject) != Some(Outlook::Breaks) {
                 outlooks[subject] = char::from(Outlook::Loses as u8);
             }
