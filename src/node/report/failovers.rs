@@ -54,6 +54,8 @@ struct Timeline {
     state_since: Timestamp,
     /// The holder that was last seen.
     holder: Option<MemberId>,
+    /// When this node last saw the VIP get or lose a holder.
+    holder_since: Timestamp,
     /// Since when the VIP has had no holder. `None` while it has one.
     vacant_since: Option<Time>,
     /// Set while this node has the address and has not announced it yet.
@@ -96,6 +98,7 @@ impl Timeline {
         Self {
             name: name.to_owned(),
             state_since: Timestamp::now(),
+            holder_since: Timestamp::now(),
             ..Self::default()
         }
     }
@@ -103,6 +106,14 @@ impl Timeline {
     /// Records the VIP's current holder. Returns a move if it differs from the last one. `None` as
     /// the holder is no move, because the VIP is vacant for a moment in every takeover.
     fn update_holder(&mut self, holder: Option<MemberId>, now: Time) -> Option<Move> {
+        let before = if self.vacant_since.is_some() {
+            None
+        } else {
+            self.holder
+        };
+        if holder != before {
+            self.holder_since = Timestamp::now();
+        }
         let Some(holder) = holder else {
             self.vacant_since.get_or_insert(now);
             return None;
@@ -153,6 +164,12 @@ impl FailoverReport {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.state_since = state_since;
             vip.holder = holder;
+        }
+    }
+
+    pub(crate) fn restore_holder_since(&mut self, vip: VipId, since: Timestamp) {
+        if let Some(vip) = self.vips.get_mut(&vip) {
+            vip.holder_since = since;
         }
     }
 
@@ -380,6 +397,11 @@ impl FailoverReport {
     pub(crate) fn state_since(&self, vip: VipId) -> Timestamp {
         self.vips[&vip].state_since
     }
+
+    /// When this node last saw the VIP get or lose a holder.
+    pub(crate) fn holder_since(&self, vip: VipId) -> Timestamp {
+        self.vips[&vip].holder_since
+    }
 }
 
 /// All connections that this node has accepted since its start.
@@ -444,6 +466,17 @@ mod tests {
 
     fn at(seconds: u64) -> Time {
         Time::from_nanos(seconds * 1_000_000_000)
+    }
+
+    #[test]
+    fn the_time_of_the_holder_changes_with_the_holder_and_not_otherwise() {
+        let mut vip = Timeline::new("vi_1");
+        let changes = [Some(1), Some(1), Some(2), None, None, Some(2)].map(|holder| {
+            vip.holder_since = Timestamp::UNIX_EPOCH;
+            vip.update_holder(holder.map(MemberId), at(1));
+            vip.holder_since != Timestamp::UNIX_EPOCH
+        });
+        assert_eq!(changes, [true, false, true, true, false, true]);
     }
 
     #[test]

@@ -69,6 +69,8 @@ pub(crate) struct SavedReport {
     started_at: Time,
     /// When the state of each VIP last changed.
     changed_at: Vec<(VipId, Timestamp)>,
+    /// When the holder of each VIP last changed.
+    holder_changed_at: Vec<(VipId, Timestamp)>,
     events: String,
 }
 
@@ -97,6 +99,10 @@ impl Reporter {
         let vips = core.vips().iter().map(VipInstance::id);
         SavedReport {
             started_at: self.started_at,
+            holder_changed_at: vips
+                .clone()
+                .map(|vip| (vip, self.failovers.holder_since(vip)))
+                .collect(),
             changed_at: vips
                 .map(|vip| (vip, self.failovers.state_since(vip)))
                 .collect(),
@@ -113,6 +119,9 @@ impl Reporter {
                 .is_some_and(|(_, one)| one.verdict() == Verdict::Down)
         });
         self.status.restore_members(core, now);
+        for (vip, since) in saved.holder_changed_at {
+            self.failovers.restore_holder_since(vip, since);
+        }
         for (vip, since) in saved.changed_at {
             self.failovers.restore(vip, since, core.holder(vip, now));
         }
@@ -161,6 +170,7 @@ impl Reporter {
             .record_member_macs(advertised.map(|vip| vip.mac), now);
         let facts = |id| VipFacts {
             since: self.failovers.state_since(id),
+            holder_since: self.failovers.holder_since(id),
             is_present: guard.supervisor.is_present(id),
             knows_subnet: guard.knows_subnet(id),
             foreign_address: guard.foreign_address(id).map(str::to_owned),

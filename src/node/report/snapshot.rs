@@ -65,6 +65,8 @@ pub(crate) struct Snapshot {
 pub(crate) struct VipFacts {
     /// When the VIP's state on this node last changed.
     pub(crate) since: Timestamp,
+    /// When this node last saw the VIP get or lose a holder.
+    pub(crate) holder_since: Timestamp,
     /// The kernel has the VIP's addresses.
     pub(crate) is_present: bool,
     /// This node has a route to the VIP's subnet.
@@ -506,6 +508,7 @@ impl Snapshot {
             effective_priority: election.candidacy().effective_priority,
             term: election.term(),
             since: facts.since,
+            holder_since: Some(facts.holder_since),
             fence: if self.fence_missing.is_none() {
                 Fence::On
             } else {

@@ -199,6 +199,10 @@ pub struct Vip {
     pub term: u32,
     /// When the state on this node last changed.
     pub since: Timestamp,
+    /// Since when this node has seen the present holder, or no holder. Never before this node's
+    /// start. Absent before version 0.6.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub holder_since: Option<Timestamp>,
     /// Whether the kernel blocks the VIP when the daemon hangs.
     pub fence: Fence,
     /// Why the fence, which blocks the VIP when the daemon hangs, is off.

@@ -198,7 +198,7 @@ fn vips(status: &Status) -> Table {
             },
             format!("{} (base {})", vip.effective_priority, vip.base_priority),
             vip.term.to_string(),
-            format!("{:.0}", vip.since),
+            format!("{:.0}", vip.holder_since.unwrap_or(vip.since)),
             or_dash(&candidates.join(", ")),
         ]);
     }

@@ -77,6 +77,7 @@ impl Pair {
         };
         let facts = VipFacts {
             since: jiff::Timestamp::UNIX_EPOCH,
+            holder_since: jiff::Timestamp::UNIX_EPOCH,
             is_present: true,
             knows_subnet: true,
             foreign_address: None,

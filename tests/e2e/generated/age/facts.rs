@@ -29,10 +29,11 @@ pub(super) const RECORD_RECIPIENTS: &str = "add table ip wire; \
     add rule ip wire output udp dport 7780 update @recipients { ip daddr }";
 
 /// The fields of the status that have counters, terms, or the time of an event.
-const HISTORY: [&str; 11] = [
+const HISTORY: [&str; 12] = [
     "age_ms",
     "last_seen",
     "since",
+    "holder_since",
     "term",
     "traceparent",
     "traffic",
