@@ -74,45 +74,71 @@ pub(crate) struct Finding {
     pub(crate) message: String,
     /// What to do; empty if there is nothing to do.
     pub(crate) hint: String,
+    /// The messages of further findings that have the same cause.
+    also: Vec<String>,
+    /// The traffic that this finding shows to be blocked.
+    blocked: BTreeSet<Traffic>,
+    /// This finding is only a symptom if an earlier one shows that this traffic is blocked.
+    symptom_of: Option<Traffic>,
+}
+
+/// What a closed port keeps out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Traffic {
+    /// The messages between the nodes.
+    Cluster,
+    /// This node's clients, and the path checks of the other nodes.
+    Clients,
 }
 
 impl Finding {
-    fn ok(message: impl Display) -> Self {
+    fn new(level: Level, message: impl Display, hint: impl Display) -> Self {
         Self {
-            level: Level::Ok,
+            level,
             message: message.to_string(),
-            hint: String::new(),
+            hint: hint.to_string(),
+            also: Vec::new(),
+            blocked: BTreeSet::new(),
+            symptom_of: None,
         }
+    }
+
+    fn ok(message: impl Display) -> Self {
+        Self::new(Level::Ok, message, "")
     }
 
     fn skipped(message: impl Display, hint: impl Display) -> Self {
-        Self {
-            level: Level::Skipped,
-            message: message.to_string(),
-            hint: hint.to_string(),
-        }
+        Self::new(Level::Skipped, message, hint)
     }
 
     fn note(message: impl Display, hint: impl Display) -> Self {
-        Self {
-            level: Level::Note,
-            ..Self::warning(message, hint)
-        }
+        Self::new(Level::Note, message, hint)
     }
 
     fn warning(message: impl Display, hint: impl Display) -> Self {
-        Self {
-            level: Level::Warning,
-            message: message.to_string(),
-            hint: hint.to_string(),
-        }
+        Self::new(Level::Warning, message, hint)
     }
 
     fn error(message: impl Display, hint: impl Display) -> Self {
-        Self {
-            level: Level::Error,
-            message: message.to_string(),
-            hint: hint.to_string(),
+        Self::new(Level::Error, message, hint)
+    }
+
+    fn possible_symptom_of(mut self, traffic: Traffic) -> Self {
+        self.symptom_of = Some(traffic);
+        self
+    }
+
+    /// Adds this finding to those of earlier checks, so that one cause has one entry.
+    fn add_to(self, findings: &mut Vec<Self>) {
+        if let Some(traffic) = self.symptom_of
+            && let Some(cause) = findings
+                .iter_mut()
+                .find(|earlier| earlier.blocked.contains(&traffic))
+        {
+            cause.also.push(self.message);
+            cause.also.extend(self.also);
+        } else if self.level != Level::Error || !findings.contains(&self) {
+            findings.push(self);
         }
     }
 }
@@ -125,9 +151,12 @@ impl From<ProblemText> for Finding {
             Level::Warning
         };
         Self {
-            level,
-            message: problem.message,
-            hint: problem.hint,
+            also: problem
+                .also
+                .into_iter()
+                .map(|report| report.message)
+                .collect(),
+            ..Self::new(level, problem.message, problem.hint)
         }
     }
 }
@@ -141,6 +170,9 @@ impl From<Failure> for Finding {
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:8} {}", self.level, self.message)?;
+        for message in &self.also {
+            write!(f, "\n         also: {message}")?;
+        }
         if self.hint.is_empty() {
             Ok(())
         } else {
@@ -299,9 +331,7 @@ pub(crate) fn examine(
         daemon::check,
     ];
     for finding in in_parallel(checks, |check| check(&case)).concat() {
-        if finding.level != Level::Error || !findings.contains(&finding) {
-            findings.push(finding);
-        }
+        finding.add_to(&mut findings);
     }
     Ok(findings)
 }
@@ -447,4 +477,33 @@ fn running_daemon(config: &Config, identity: &Identity) -> (Option<Status>, bool
         .map(|(_, status)| status)
         .find(|status| status.node == identity.name);
     (own, hangs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_symptoms_of_a_closed_port_become_a_part_of_its_finding() {
+        let mut findings = vec![Finding {
+            blocked: [Traffic::Cluster].into(),
+            ..Finding::error("closed", "open it")
+        }];
+        for (message, traffic) in [
+            ("no node", Traffic::Cluster),
+            ("no client", Traffic::Clients),
+        ] {
+            Finding::error(message, "")
+                .possible_symptom_of(traffic)
+                .add_to(&mut findings);
+        }
+        let texts: Vec<_> = findings.iter().map(Finding::to_string).collect();
+        assert_eq!(
+            texts,
+            [
+                "error    closed\n         also: no node\n         hint: open it",
+                "error    no client"
+            ]
+        );
+    }
 }

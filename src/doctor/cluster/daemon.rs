@@ -1,6 +1,6 @@
 //! What the daemon of this node reports.
 
-use crate::doctor::{Case, Finding, Level};
+use crate::doctor::{Case, Finding, Level, Traffic};
 use chinthe_core::Verdict;
 use chinthe_report::status::{ProblemKind, ProblemText, SubjectKind};
 
@@ -65,7 +65,22 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         ) {
             finding.level = Level::Note;
         }
+        finding.symptom_of = problem
+            .reports()
+            .find_map(|report| missing_traffic(report, &status.node));
         findings.push(finding);
     }
     findings
+}
+
+/// The traffic that doesn't arrive, according to a report in the status of `node`.
+fn missing_traffic(report: &ProblemText, node: &String) -> Option<Traffic> {
+    let is_about_node = report.subject.kind == SubjectKind::Node && report.nodes.contains(node);
+    match report.kind {
+        ProblemKind::OneWayTraffic | ProblemKind::MemberLost | ProblemKind::MemberMissing => {
+            Some(Traffic::Cluster)
+        }
+        ProblemKind::PathFails if is_about_node => Some(Traffic::Clients),
+        _ => None,
+    }
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::names::resolve;
-use crate::doctor::{Case, Finding};
+use crate::doctor::{Case, Finding, Traffic};
 use chinthe_config::{Endpoint, Secret};
 use chinthe_core::{Advertisement, Incarnation, MemberState, Message};
 use chinthe_peers::PORT;
@@ -186,6 +186,11 @@ impl Peer {
         let own = case.identity.address;
         let open_firewall =
             "open 7780/udp on both nodes: `sudo chinthe doctor` on each one prints the commands";
+        let one_way = |message: String| Finding {
+            blocked: [Traffic::Cluster].into(),
+            symptom_of: Some(Traffic::Cluster),
+            ..Finding::error(message, open_firewall)
+        };
         let has_own_name = self
             .advertisement
             .as_ref()
@@ -212,17 +217,15 @@ impl Peer {
             (true, false) if case.daemon_hangs => {
                 Finding::ok(format!("{node}: runs, and has the same secret"))
             }
-            (true, false) => Finding::error(
+            (true, false) => one_way(
                 format!(
                     "{node}: runs and receives datagrams from here, but none of its own arrive at {own}:{PORT}/udp"
                 ),
-                open_firewall,
             ),
-            (false, true) => Finding::error(
+            (false, true) => one_way(
                 format!(
                     "{node}: its datagrams arrive here, but it doesn't answer: {address}/udp is blocked in that direction"
                 ),
-                open_firewall,
             ),
             (false, false)
                 if self.is_closed
@@ -239,7 +242,8 @@ impl Peer {
             (false, false) if self.is_switched_on() => Finding::error(
                 format!("{node}: the machine runs, but nothing answers at {address}/udp"),
                 "chinthe may be stopped or hang there, or have another secret, or a firewall drops the datagrams: `sudo chinthe doctor` on that node shows which, and prints the commands",
-            ),
+            )
+            .possible_symptom_of(Traffic::Cluster),
             (false, false) => Finding::warning(
                 format!("{node}: no answer from the machine"),
                 "it may be off, or not reachable from here; if it runs, see `sudo chinthe doctor` there",

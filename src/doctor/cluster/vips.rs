@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::vrrp::{is_running, migration_hint};
-use crate::doctor::{Case, Finding, in_parallel};
+use crate::doctor::{Case, Finding, Traffic, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
 
@@ -101,7 +101,8 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                         peer.name
                     ),
                     "repair the connection to that node first; `chinthe status` there shows whether chinthe holds it",
-                );
+                )
+                .possible_symptom_of(Traffic::Cluster);
             }
             Finding::error(
                 format!("`{name}`: {ip} is used by another machine, {mac}"),

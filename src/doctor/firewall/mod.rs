@@ -20,7 +20,7 @@ use self::admission::{Obstacle, drops_all, obstacles};
 use self::commands::{FrontEnds, Tool, list_ports};
 use self::packet::{Answer, Packet, Source};
 use self::ruleset::Ruleset;
-use crate::doctor::{Case, Finding, Level, commands_hint};
+use crate::doctor::{Case, Finding, Level, Traffic, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::paths::addresses_at;
 use chinthe_report::status::Status;
@@ -56,6 +56,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
                 findings.push(Finding {
                     level: finding.level.min(Level::Warning),
                     message: format!("{}; {reason}", finding.message),
+                    blocked: BTreeSet::new(),
                     ..finding
                 });
             }
@@ -106,7 +107,15 @@ fn judge(ruleset: &Ruleset, front_ends: &FrontEnds, packets: &[Packet<'_>]) -> V
             let is_ipv6 = closed.iter().all(|one| one.packet.address().is_ipv6());
             let version = if is_ipv6 { "for IPv6, " } else { "" };
             let message = format!("{version}{tool} blocks {}", list_ports(&closed));
-            findings.push(Finding::error(message, hint("to open the ports", &closed)));
+            let blocked = closed_ports.iter().filter_map(|port| match *port {
+                ("udp", chinthe_peers::PORT) => Some(Traffic::Cluster),
+                ("udp", beacon::PORT | tunnel::PORT) => None,
+                _ => Some(Traffic::Clients),
+            });
+            findings.push(Finding {
+                blocked: blocked.collect(),
+                ..Finding::error(message, hint("to open the ports", &closed))
+            });
         }
         if !unknown.is_empty() {
             let doubt = unknown.iter().find_map(|one| one.doubt);

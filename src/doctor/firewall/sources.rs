@@ -277,13 +277,10 @@ pub(super) fn check(ruleset: &Ruleset, service: &str, paths: &[Path<'_>]) -> Opt
         };
         let mut hint = vec![format!("{advice}, for each backend:")];
         hint.extend(example(ruleset, chain, path.backend, limit));
-        Some(Finding {
-            level,
-            message: format!(
+        Some(Finding::new(level,format!(
                 "the firewall's chain `{chain}` {text}, but input rules don't apply to `{service}`, which has `forward = \"kernel\"`"
             ),
-            hint: hint.join("\n           "),
-        })
+            hint.join("\n           "),))
     });
     findings.rev().max_by_key(|finding| finding.level)
 }

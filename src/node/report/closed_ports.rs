@@ -1,7 +1,12 @@
 //! The grouping of all reports that one closed port causes, so that the status shows one problem.
 //!
-//! Other nodes report their failed path checks. The node with the port reports its firewall or its
-//! missing listener, and that it takes no VIP back. The VIP may also have lost its spare node.
+//! If a node's port for clients is closed, other nodes report their failed path checks. The node
+//! reports its firewall or its missing listener, and that it takes no VIP back.
+//!
+//! If its cluster port is closed, each other node reports one-way traffic. The node itself misses
+//! the other nodes, and with them the majority and the holders.
+//!
+//! In both cases a VIP may also have lost its spare node.
 
 use chinthe_config::Config;
 use chinthe_core::Shortage;
@@ -14,33 +19,66 @@ struct ClosedPort<'a> {
     port: u16,
 }
 
-/// Moves the further reports of each closed port behind its first failed path check, and marks them
-/// with `same_cause`. `has_port` tells whether the VIP with a name serves clients at a port.
+/// Moves the further reports of each closed port into `also` of the report that shows it best.
+/// `has_port` tells whether the VIP with a name serves clients at a port.
 pub(super) fn group(
     mut reports: Vec<(&Problem, ProblemText)>,
     has_port: impl Fn(&str, u16) -> bool,
 ) -> Vec<ProblemText> {
-    let mut grouped = Vec::new();
-    while let Some((index, closed)) = first_closed_port(&reports) {
-        let (_, failed_check) = reports.remove(index);
-        let mut further = Vec::new();
-        let mut later = Vec::new();
-        for (position, (problem, mut text)) in reports.into_iter().enumerate() {
-            if closed.causes(problem, &text, &has_port) {
-                text.same_cause = true;
-                further.push(text);
-            } else if position < index && text.kind != failed_check.kind {
-                grouped.push(text);
-            } else {
-                later.push((problem, text));
-            }
-        }
-        grouped.push(failed_check);
-        grouped.extend(further);
-        reports = later;
+    let mut index = 0;
+    while index < reports.len() {
+        let (main, mut main_text) = reports.remove(index);
+        let has_same_cause = |(problem, text): &mut (&Problem, ProblemText)| {
+            text.also.is_empty()
+                && match closed_client_port(main) {
+                    Some(closed) => closed.causes(problem, text, &has_port),
+                    None => has_same_lost_messages(main, problem, text),
+                }
+        };
+        let mut further: Vec<_> = reports.extract_if(..index, has_same_cause).collect();
+        index -= further.len();
+        further.extend(reports.extract_if(index.., has_same_cause));
+        main_text.also = further.into_iter().map(|(_, text)| text).collect();
+        reports.insert(index, (main, main_text));
+        index += 1;
     }
-    grouped.extend(reports.into_iter().map(|(_, text)| text));
-    grouped
+    reports.into_iter().map(|(_, text)| text).collect()
+}
+
+/// Whether `main` shows that messages between nodes don't arrive, and `other` follows from that.
+fn has_same_lost_messages(main: &Problem, other: &Problem, other_text: &ProblemText) -> bool {
+    match main {
+        Problem::OneWayTraffic {
+            member: receiver, ..
+        } => match other {
+            Problem::OneWayTraffic { member, .. } => member == receiver,
+            // A node that others miss, too, has a problem of its own.
+            Problem::MemberLost { .. } | Problem::MemberMissing { .. } => {
+                other_text.nodes == [receiver.as_str()]
+            }
+            Problem::NoSpare { missing, .. } => missing.shortage == Shortage::NoMajority,
+            _ => false,
+        },
+        Problem::NoMajority { .. } => matches!(
+            other,
+            Problem::MemberLost { .. }
+                | Problem::MemberMissing { .. }
+                | Problem::VipWithoutHolder { .. }
+        ),
+        // The holder is lost, and still answers for the address.
+        Problem::VipWithoutHolder {
+            is_address_answered: true,
+            ..
+        } => matches!(
+            other,
+            Problem::MemberLost { .. }
+                | Problem::VipWithoutHolder {
+                    is_address_answered: true,
+                    ..
+                }
+        ),
+        _ => false,
+    }
 }
 
 /// Whether a service or a local program gets the clients of the VIP called `vip` at `port`.
@@ -55,29 +93,22 @@ pub(super) fn has_port(config: &Config, vip: &str, port: u16) -> bool {
     has_service || vip.local_ports.contains(&port)
 }
 
-/// The first report that shows a closed port, by its index.
-fn first_closed_port<'a>(
-    reports: &[(&'a Problem, ProblemText)],
-) -> Option<(usize, ClosedPort<'a>)> {
-    for (index, (problem, _)) in reports.iter().enumerate() {
-        if let Problem::PathFails { fault } = problem
-            && let PathFault::Check {
-                address,
-                path,
-                error,
-                ..
-            } = fault
-            && let CheckedPath::Vip { member, .. } | CheckedPath::Node { member } = path
-            && is_closed(*error)
-        {
-            return Some((
-                index,
-                ClosedPort {
-                    node: member,
-                    port: address.port(),
-                },
-            ));
-        }
+/// The closed port that a report shows, if it is a failed path check of a node.
+fn closed_client_port(problem: &Problem) -> Option<ClosedPort<'_>> {
+    if let Problem::PathFails { fault } = problem
+        && let PathFault::Check {
+            address,
+            path,
+            error,
+            ..
+        } = fault
+        && let CheckedPath::Vip { member, .. } | CheckedPath::Node { member } = path
+        && is_closed(*error)
+    {
+        return Some(ClosedPort {
+            node: member,
+            port: address.port(),
+        });
     }
     None
 }
@@ -125,7 +156,7 @@ impl ClosedPort<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use chinthe_report::status::{Excerpt, MissingSpare, Status};
+    use chinthe_report::status::{Excerpt, Majority, MissingSpare};
 
     fn failed_check(member: &str, port: u16) -> Problem {
         Problem::PathFails {
@@ -168,14 +199,57 @@ mod tests {
                 problem.describe_shared(vec![(*node).into()], "ha1"),
             )
         });
-        let status = Status {
-            problems: group(described.collect(), |vip, port| vip == "vi_1" && port == 80),
-            ..Status::default()
-        };
-        status
-            .problems_by_cause()
-            .map(|(_, further)| 1 + further.len())
+        let problems = group(described.collect(), |vip, port| vip == "vi_1" && port == 80);
+        problems
+            .iter()
+            .map(|problem| problem.reports().count())
             .collect()
+    }
+
+    fn lost(member: &str) -> Problem {
+        Problem::MemberLost {
+            member: member.into(),
+            is_named: true,
+        }
+    }
+
+    #[test]
+    fn a_closed_cluster_port_is_one_problem_and_a_dead_node_is_another() {
+        let one_way = |sender| Problem::OneWayTraffic {
+            member: "ha2".into(),
+            sender,
+        };
+        let reports = [
+            ("ha2", lost("ha3")),
+            ("ha1", lost("ha4")),
+            ("ha1", one_way(Some("ha1".into()))),
+            ("ha3", one_way(None)),
+        ];
+        assert_eq!(sizes(&reports), [1, 3]);
+    }
+
+    #[test]
+    fn a_node_that_receives_no_other_node_has_one_problem() {
+        let vacant = |is_address_answered| Problem::VipWithoutHolder {
+            vip: "vi_1".into(),
+            reasons: Excerpt::default(),
+            is_address_answered,
+        };
+        let no_majority = Problem::NoMajority {
+            cluster: "myweb".into(),
+            majority: Majority {
+                expected_nodes: 3,
+                needed: 2,
+                present: 1,
+            },
+        };
+        let reports = [no_majority, lost("ha2"), lost("ha3"), vacant(false)];
+        assert_eq!(sizes(&reports.map(|problem| ("ha1", problem))), [4]);
+        assert_eq!(sizes(&[("ha1", lost("ha2")), ("ha1", vacant(true))]), [2]);
+        assert_eq!(
+            sizes(&[("ha1", lost("ha2")), ("ha1", vacant(false))]),
+            [1, 1]
+        );
     }
 
     #[test]

@@ -156,20 +156,21 @@ fn title(status: &Status) -> String {
 
 fn problems(status: &Status) -> Markup {
     let (degraded, notes): (Vec<_>, Vec<_>) = status
-        .problems_by_cause()
-        .partition(|(problem, _)| problem.kind.degrades());
-    let items = |problems: &[(&ProblemText, &[ProblemText])]| {
+        .problems
+        .iter()
+        .partition(|problem| problem.kind.degrades());
+    let items = |problems: &[&ProblemText]| {
         html! {
-            @for (problem, further) in problems {
+            @for problem in problems {
                 li {
                     (with_names(&problem.message)) " "
-                    @for entry in *further { span.hint { "also: " (with_names(&entry.message)) } " " }
+                    @for entry in &problem.also { span.hint { "also: " (with_names(&entry.message)) } " " }
                     span.hint { (with_names(&problem.hint)) }
                 }
             }
         }
     };
-    let list = |class: &str, problems: &[(&ProblemText, &[ProblemText])]| {
+    let list = |class: &str, problems: &[&ProblemText]| {
         let (shown, folded) = problems.split_at(problems.len().min(PROBLEMS));
         html! {
             @if !shown.is_empty() {

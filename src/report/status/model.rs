@@ -609,10 +609,9 @@ impl Status {
         self.problems.iter().any(|problem| problem.kind.degrades())
     }
 
-    /// One item for each cause: its first entry in `problems`, and its further entries.
-    pub fn problems_by_cause(&self) -> impl Iterator<Item = (&ProblemText, &[ProblemText])> {
-        let groups = self.problems.chunk_by(|_, next| next.same_cause);
-        groups.filter_map(<[_]>::split_first)
+    /// All reports of all problems. Metrics count these, because alerts select them by kind.
+    pub fn reports(&self) -> impl Iterator<Item = &ProblemText> {
+        self.problems.iter().flat_map(ProblemText::reports)
     }
 
     /// The entry of the node that this status is from.

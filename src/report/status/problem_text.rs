@@ -25,10 +25,16 @@ pub struct ProblemText {
     /// The node that a failed path check can't reach.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<String>,
-    /// Whether this entry has the same cause as the one before it. The status shows and counts them
-    /// as one problem. The entries stay apart, because scripts and alerts select them by kind.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub same_cause: bool,
+    /// Further reports that have the same cause. Their own `also` is empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub also: Vec<ProblemText>,
+}
+
+impl ProblemText {
+    /// This problem's first report, and then those of `also`.
+    pub fn reports(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.also)
+    }
 }
 
 impl Problem {
@@ -63,7 +69,7 @@ impl Problem {
             hint: wording.hint,
             nodes,
             unreachable: self.unreachable_node().cloned(),
-            same_cause: false,
+            also: Vec::new(),
         }
     }
 

@@ -15,13 +15,14 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
     let mut text = clean(&status.verdict().1) + "\n";
     // Print the problems that degrade the cluster first, and then the notes.
     for degrades in [true, false] {
-        for (problem, further) in status
-            .problems_by_cause()
-            .filter(|(problem, _)| problem.kind.degrades() == degrades)
+        for problem in status
+            .problems
+            .iter()
+            .filter(|problem| problem.kind.degrades() == degrades)
         {
             let word = if degrades { "degraded" } else { "note" };
             writeln!(text, "{word}: {}", clean(&problem.message)).expect("a String takes all");
-            for entry in further {
+            for entry in &problem.also {
                 writeln!(text, "  also: {}", clean(&entry.message)).expect("a String takes all");
             }
             writeln!(text, "  hint: {}", clean(&problem.hint)).expect("a String takes all");

@@ -24,7 +24,7 @@ pub enum Serving {
 impl Status {
     /// The first line of `chinthe status` and of the page, with its level. Names are in backquotes.
     pub fn verdict(&self) -> (Serving, String) {
-        let kinds = || self.problems_by_cause().map(|(problem, _)| problem.kind);
+        let kinds = || self.problems.iter().map(|problem| problem.kind);
         if kinds().any(|kind| {
             matches!(
                 kind,

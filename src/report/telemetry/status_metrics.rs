@@ -63,8 +63,7 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
     }
     for kind in ProblemKind::ALL {
         let found = status
-            .problems
-            .iter()
+            .reports()
             .filter(|problem| problem.kind == kind)
             .count();
         families.add(
@@ -156,7 +155,7 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
 /// that has the problem.
 fn add_own_problems(families: &mut Families<'_>, status: &Status) {
     let mut counts = BTreeMap::<_, usize>::new();
-    for problem in &status.problems {
+    for problem in status.reports() {
         let is_own = problem.nodes.is_empty() || problem.nodes.contains(&status.node);
         if is_own && problem.kind.degrades() {
             // If several nodes have the same problem with themselves, the merged problem has the
@@ -181,7 +180,7 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
 
 fn add_outages(families: &mut Families<'_>, status: &Status) {
     // A VIP has no holder for a moment in each move, but a sample counts until the next scrape.
-    let mut kinds = status.problems.iter().map(|problem| problem.kind);
+    let mut kinds = status.reports().map(|problem| problem.kind);
     let is_vacancy_lasting = kinds.any(|kind| kind == ProblemKind::VipWithoutHolder);
     let mut add = |vip: &str, service: &str, outage: Option<Outage>| {
         let outage = outage.filter(|outage| *outage != Outage::NoHolder || is_vacancy_lasting);

@@ -174,7 +174,7 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Out
 /// Follows the hint of `path_avoided`.
 fn move_avoided_vips_back(node: &Node) -> Outcome {
     let status = node.status()?;
-    let problems = status["problems"].as_array().into_iter().flatten();
+    let problems = crate::support::problems::reports(&status).into_iter();
     for problem in problems.filter(|problem| problem["kind"] == "path_avoided") {
         let vip = problem["subject"]
             .as_str()

@@ -108,7 +108,7 @@ fn without_a_majority_no_node_holds_the_vip_and_the_status_reports_it(sandbox: S
         output.is_ok_and(|text| {
             text.contains(
                 "degraded: no majority: 1 of 3 nodes are present, 2 are needed to hold a VIP",
-            ) && text.contains("degraded: no node holds `vi_1`")
+            ) && text.contains("  also: no node holds `vi_1`")
         })
     })?;
     assert_eq!(

@@ -64,7 +64,7 @@ fn assert_finds(lab: &Lab, status: i32, level: &str, words: &str) -> Outcome {
     );
     assert!(
         lines
-            .next()
+            .find(|line| !line.trim_start().starts_with("also: "))
             .is_some_and(|line| line.trim_start().starts_with("hint: ")),
         "{text}"
     );

@@ -6,10 +6,20 @@ use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::harness::Outcome;
 use crate::support::program::Program;
 
+/// The problems in a status, each followed by the further reports of its cause.
+pub(crate) fn reports(status: &serde_json::Value) -> Vec<serde_json::Value> {
+    let mut reports = Vec::new();
+    for problem in status["problems"].as_array().into_iter().flatten() {
+        reports.push(problem.clone());
+        reports.extend(problem["also"].as_array().cloned().unwrap_or_default());
+    }
+    reports
+}
+
 /// The problems that a node reports: for each its kind and its message.
 pub(crate) fn problems(node: &Node) -> Result<Vec<(String, String)>, LabError> {
     let status = node.status()?;
-    let problems = status["problems"].as_array().cloned().unwrap_or_default();
+    let problems = reports(&status);
     let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
     Ok(problems
         .iter()

@@ -14,6 +14,7 @@ use super::plan::Fault;
 use super::wire::{Results, Wire, find_holders};
 use crate::support::alerting::{Alert, lasting_alerts, scrape};
 use crate::support::cluster::Cluster;
+use crate::support::problems::reports;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
 
 /// A problem or a note, as in `status --json`.
@@ -64,8 +65,8 @@ impl Status {
             .command()
             .args(["status", "--json"])
             .exit_with(WELL_OR_DEGRADED)?;
-        let mut json: serde_json::Value = serde_json::from_str(&json)?;
-        let mut problems: Vec<Problem> = serde_json::from_value(json["problems"].take())?;
+        let json: serde_json::Value = serde_json::from_str(&json)?;
+        let mut problems: Vec<Problem> = serde_json::from_value(reports(&json).into())?;
         // This note is about the load of the machine that runs the test.
         problems.retain(|problem| problem.kind != "node_late");
         Ok(Self {
@@ -191,18 +192,31 @@ fn run_doctors_on(
         let output = doctor.join().expect("a command doesn't panic")?;
         // Indented lines continue a finding.
         let output = output.replace("\n ", " ");
-        findings.extend(output.lines().filter_map(|line| parse_finding(name, line)));
+        findings.extend(output.lines().flat_map(|line| parse_findings(name, line)));
     }
     Ok(findings)
 }
 
-fn parse_finding(node: &'static str, line: &str) -> Option<Finding> {
-    let (level, text) = line.split_once([' ', ':'])?;
-    let (message, hint) = text.split_once("hint: ").unwrap_or((text, ""));
-    ["error", "warning"].contains(&level).then(|| Finding {
-        node,
-        is_error: level == "error",
-        message: message.trim().into(),
-        hint: hint.into(),
-    })
+/// An error or a warning, and then each of its `also` lines.
+fn parse_findings(node: &'static str, line: &str) -> Vec<Finding> {
+    let Some((level @ ("error" | "warning"), text)) = line.split_once([' ', ':']) else {
+        return Vec::new();
+    };
+    let (messages, mut hint) = text.split_once("hint: ").unwrap_or((text, ""));
+    // The daemon's reports come last, and stay together.
+    let (own, of_daemon) = messages.split_at(
+        messages
+            .find("the daemon reports")
+            .unwrap_or(messages.len()),
+    );
+    let messages = own.split("also: ").chain([of_daemon]).map(str::trim);
+    messages
+        .filter(|message| !message.is_empty())
+        .map(|message| Finding {
+            node,
+            is_error: level == "error",
+            message: message.into(),
+            hint: std::mem::take(&mut hint).into(),
+        })
+        .collect()
 }

@@ -52,7 +52,7 @@ def read_status(module):
         # The nodes that a reload of the cluster waits for.
         "expected": [member["name"] for member in status["members"]]
         + [node["name"] for node in status.get("missing_nodes", [])],
-        "problem_kinds": [problem["kind"] for problem in status["problems"]],
+        "problem_kinds": [report["kind"] for problem in status["problems"] for report in [problem, *problem.get("also", [])]],
         # Several nodes can report the same problem.
         "problems": list(dict.fromkeys(f"{problem['message']} hint: {problem['hint']}" for problem in status["problems"])),
     }
