@@ -198,7 +198,7 @@ groups:
           summary: "A node or backend has been drained for a day."
           description: >-
             {{ or $labels.node $labels.backend }} of {{ $labels.cluster }} has been drained for a day.
-            `chinthe ready` ends a drain or maint.
+            An operator has taken it out of service. `chinthe ready` puts it back.
           runbook_url: RUNBOOK.md#chinthe-drain-forgotten
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
 
@@ -217,7 +217,7 @@ groups:
           summary: "No node holds a VIP."
           description: >-
             No node holds {{ $labels.vip }} of {{ $labels.cluster }}.
-            Its clients get no reply.
+            All services at this VIP are down. `chinthe explain VIP` shows why each node does not take it.
           runbook_url: RUNBOOK.md#chinthe-vip-no-holder
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipTwoHolders
@@ -260,7 +260,7 @@ groups:
           summary: "A service is not reachable through its VIP."
           description: >-
             {{ $labels.service }} of {{ $labels.cluster }} is not reachable through {{ $labels.vip }}.
-            All nodes that connect to the VIP as clients do get no connection, or the local program fails its check on all nodes that serve it.
+            The test connections of all other nodes to the VIP fail, or the program behind the VIP fails its check on all nodes that serve it.
           runbook_url: RUNBOOK.md#chinthe-vip-unreachable
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChinthePathFails
@@ -281,7 +281,7 @@ groups:
           summary: "A path check fails."
           description: >-
             A path check of {{ or $labels.service $labels.vip }} fails{{ with $labels.node }} on {{ . }}{{ end }} in {{ $labels.cluster }}.
-            A node could not serve clients, often because its firewall closes a port. `chinthe status` names the node and the port.
+            A path check is a test connection to a service. It often fails because a firewall closes a port. `chinthe status` names the node and the port.
           runbook_url: RUNBOOK.md#chinthe-path-fails
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheCheckFlapping
@@ -325,7 +325,7 @@ groups:
           summary: "No other node could take over a VIP."
           description: >-
             No other node could take over {{ $labels.vip }} of {{ $labels.cluster }}.
-            After the next failure it has no holder. `chinthe explain VIP` has the reasons.
+            If one more node fails, the services at this VIP may be down. `chinthe explain VIP` has the reasons.
           runbook_url: RUNBOOK.md#chinthe-vip-no-spare
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
 
@@ -346,7 +346,7 @@ groups:
           summary: "A service has no usable backend."
           description: >-
             {{ $labels.service }} of {{ $labels.cluster }} has no usable backend.
-            Its clients are turned away.
+            The service is down: its clients are turned away.
           runbook_url: RUNBOOK.md#chinthe-service-empty
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceSilent
@@ -406,7 +406,7 @@ groups:
           summary: "A backend is down."
           description: >-
             {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} is down, or one of its addresses is.
-            It fails the health checks of all nodes, or a server behind its name fails those of a node. No operator has drained it.
+            It fails the health checks of all nodes, or one of the addresses of its DNS name fails the health checks of a node. No operator has drained it.
           runbook_url: RUNBOOK.md#chinthe-backend-down
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendUnreachable
@@ -449,7 +449,7 @@ groups:
           summary: "Most connects to a backend fail."
           description: >-
             Most connects to {{ $labels.service }}/{{ $labels.backend }} of {{ $labels.cluster }} fail.
-            Its clients are tried at another backend.
+            The proxy retries these connections at another backend.
           runbook_url: RUNBOOK.md#chinthe-backend-refuses
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheBackendFlapping

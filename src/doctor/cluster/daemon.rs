@@ -33,9 +33,11 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         .vips
         .iter()
         .filter_map(|vip| Some((&vip.name, vip.shares_text()?)));
-    findings.extend(
-        shares.map(|(name, shares)| Finding::ok(format!("the shares of `{name}`: {shares}"))),
-    );
+    findings.extend(shares.map(|(name, shares)| {
+        Finding::ok(format!(
+            "the nodes' shares of the clients of `{name}`: {shares}"
+        ))
+    }));
     for problem in &status.problems {
         // The daemon reads the rules only every few seconds, so it may not know of a repair yet.
         let is_about_own_rules = problem.nodes.iter().all(|node| *node == status.node)

@@ -97,7 +97,7 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
             if let Some(peer) = at_peer {
                 return Finding::warning(
                     format!(
-                        "`{name}`: {ip} is on the machine of node `{}`, which this host can't ask",
+                        "`{name}`: {ip} is on the machine of node `{}`, but no message of that node confirms that chinthe holds it there",
                         peer.name
                     ),
                     "repair the connection to that node first; `chinthe status` there shows whether chinthe holds it",

@@ -45,7 +45,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         None => None,
         Some((unit, name)) if !geteuid().is_root() || unit.is_on("DynamicUser") => {
             let message =
-                format!("the files were not tried as `{name}`, the user of the systemd unit");
+                format!("file access was not tested as `{name}`, the user of the systemd unit");
             findings.push(Finding::skipped(
                 message,
                 "that needs root, and a unit without `DynamicUser`",
@@ -268,7 +268,7 @@ impl View<'_> {
                 Some(Finding::warning(found.message, found.hint))
             })
             .or_else(|| {
-                let message = format!("{what}, `{}`, runs without the privileges that its file grants", program.display());
+                let message = format!("{what}, `{}`, runs without the privileges that its file grants (setuid or capabilities)", program.display());
                 let hint = "use a command that needs none; `ping` needs none if net.ipv4.ping_group_range has the daemon's group";
                 let lacks_privileges = grants_privileges(&program) && !self.is_permitted_ping(&program);
                 lacks_privileges.then(|| Finding::warning(message, hint))

@@ -100,7 +100,7 @@ fn check_limits(case: &Case) -> Vec<Finding> {
             Finding::ok(format!("{owner} has a real-time priority"))
         } else {
             Finding::warning(
-                format!("{owner} has no real-time priority, so a busy host can look like a dead one"),
+                format!("{owner} has no real-time priority, so under high load the other nodes can take this node for dead"),
                 "set `LimitRTPRIO=11` in the systemd unit, as config/chinthe.service does; in a container, its host has to allow that limit",
             )
         });
@@ -243,7 +243,7 @@ fn check_fence(case: &Case) -> Option<Finding> {
                 "the fence is off: {}",
                 vip.fence_missing.as_deref().unwrap_or("unknown reason")
             ),
-            "without it a VIP can answer for some seconds after daemon and guard were killed together",
+            "the fence is a packet filter that silences the VIPs of a dead node. Without it, this host can still answer for a VIP for some seconds after all of chinthe's processes were killed",
         ),
     })
 }

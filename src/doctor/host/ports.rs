@@ -47,7 +47,7 @@ fn check_local_ports(case: &Case) -> Vec<Finding> {
             if published.iter().any(|ports| ports.contains(port)) {
                 findings.push(Finding::warning(
                     format!(
-                        "port {port} of `local_ports` of `{}` is a published port (DNAT): its connections can end when the VIP moves or a share changes",
+                        "port {port} of `local_ports` of `{}` is a published port (DNAT): its connections can end when the VIP moves or its clients are spread anew over the nodes",
                         vip.name
                     ),
                     "give the container the host's network: `--network host`, or `hostNetwork: true`",

@@ -126,7 +126,7 @@ pub(super) fn check_move(
             "it doesn't run".to_owned()
         }
         MoveRefusal::NotEligible if core.overrides().node(name, now) != AdminState::Ready => {
-            format!("an operator drains it; `chinthe ready --node {name}` ends that")
+            format!("an operator has drained it; `chinthe ready --node {name}` ends that")
         }
         MoveRefusal::NotEligible => "it can't hold the VIP now".to_owned(),
         MoveRefusal::Unchecked => "its ports are not checked yet".to_owned(),

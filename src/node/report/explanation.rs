@@ -244,8 +244,8 @@ impl Explainer<'_> {
             .checked_sub(view.silent_for)
             .unwrap_or(Timestamp::MIN);
         Some(match view.state {
-            MemberState::Left => "it has left the cluster".to_owned(),
-            MemberState::Dead => format!("it is dead since {last_seen:.0}"),
+            MemberState::Left => "it has left the cluster, because chinthe was stopped there".to_owned(),
+            MemberState::Dead => format!("it is dead or unreachable since {last_seen:.0}"),
             MemberState::Suspect => format!("it is silent since {last_seen:.0}"),
             MemberState::Alive if self.config.cluster.is_witness(view.name) => {
                 "it is a witness, which votes but holds no VIP".to_owned()
@@ -266,7 +266,7 @@ impl Explainer<'_> {
         let interface = vip.interface.on(view.name).map_or("", String::as_str);
         match cause {
             Cause::Ineligible => self.unmet_condition(vip, view).unwrap_or_else(|| {
-                "it is not ready: it has to listen, check its backends and receive the other nodes' state"
+                "it is not ready: it first has to open its ports, check its backends and receive the other nodes' state"
                     .to_owned()
             }),
             Cause::LinkDown => {
@@ -284,10 +284,10 @@ impl Explainer<'_> {
             }
             Cause::Isolated => "it reaches neither other nodes nor backends".to_owned(),
             Cause::AddressRemoved => {
-                "another program on it removes the address; it pauses for 30 s".to_owned()
+                "another program on it removes the address of the VIP, so it doesn't try to hold the VIP for 30 s".to_owned()
             }
             Cause::Drain => {
-                format!("an operator drains it; `chinthe ready --node {}` ends that", view.name)
+                format!("an operator has drained it (`chinthe ready --node {}` puts it back into service)", view.name)
             }
             Cause::OtherVersion => "a node with an incompatible version of chinthe runs, and may hold the VIP".to_owned(),
             Cause::Shutdown => "it is stopping".to_owned(),
@@ -334,7 +334,9 @@ impl Explainer<'_> {
             }
             (_, Some(true)) => format!("`{name}` is healthy, and `reverse = true`"),
         };
-        Some(format!("{state}; weight 0 makes this a condition"))
+        Some(format!(
+            "{state}; the VIP tracks that with weight 0, which forbids holding it"
+        ))
     }
 }
 
@@ -375,12 +377,12 @@ fn reason_text(
     let seconds = delay.as_secs();
     match reason {
         Reason::Holds => match better {
-            Some(better) => format!("it keeps the VIP for now, although `{better}` is better"),
+            Some(better) => format!("it keeps the VIP for now, although `{better}` is better; the line of that node has the reason"),
             None if view.advertised.fitness.is_destination => "an operator has moved the VIP to it".into(),
-            None => "no other node has fewer faults, or as few and a higher priority".into(),
+            None => "it has the highest priority among the nodes with the fewest faults".into(),
         },
         Reason::MoreFaults => format!("it has more faults than `{name}`"),
-        Reason::Vacant => "it is a candidate, and the election is not over".into(),
+        Reason::Vacant => "it could hold the VIP, but has not won the election yet".into(),
         Reason::AddressAnswered => {
             "it waits, because another machine still answers for the address".into()
         }
@@ -404,25 +406,25 @@ fn reason_text(
                 .into()
         }
         Reason::CheckFailed => {
-            format!("it fails a tracked check that `{name}` passes, so the priority decides instead of the faults")
+            format!("it fails a tracked check that `{name}` passes, so the priority decides between the two, and not the number of faults")
         }
         Reason::BackendsUnconfirmed => {
             format!(
-                "it would use other backends than `{name}`; it waits for `rise` or `fall` health checks"
+                "it disagrees with `{name}` about which backends are up; it waits until `rise` or `fall` health checks confirm its view"
             )
         }
         Reason::TrackUnchecked => {
             "a service or check that the VIP tracks has no result on it yet".into()
         }
-        Reason::HolderNotReceived => format!("it has not reported yet that it receives `{name}`"),
-        Reason::GuardStarting => "its guard process is starting".into(),
-        Reason::ConnectionSync => format!("it is receiving the forwarded connections of `{name}`"),
+        Reason::HolderNotReceived => format!("it has not reported yet that it receives the messages of `{name}`"),
+        Reason::GuardStarting => "its guard process, which adds and removes the VIP's addresses, is starting".into(),
+        Reason::ConnectionSync => format!("it is still copying the conntrack entries of `{name}`, so that open connections survive the move"),
         Reason::NoMajority => {
-            "it would get no majority: it reaches too few voters, or these have just started".into()
+            "it would get no majority: it reaches too few voting nodes, or these have just started".into()
         }
-        Reason::AwaitsProof => format!("`{name}` fails a test, and waits for proof that this node passes it"),
-        Reason::NoProof => format!("it can't be tested for the fault of `{name}`, and may have it, too"),
-        Reason::PortUnchecked => "another node is checking its ports".into(),
+        Reason::AwaitsProof => format!("`{name}` has a fault, but keeps the VIP until a test shows that this node doesn't have the same fault"),
+        Reason::NoProof => format!("it can't be tested for the fault of `{name}`, and may have it, too, so a move might not help"),
+        Reason::PortUnchecked => "it waits until another node has tested that its ports are open".into(),
         Reason::BackOff => {
             format!("it takes over in {seconds} s; the failback is delayed because it has lost the VIP repeatedly")
         }

@@ -21,6 +21,7 @@ use super::context::Context;
 use super::events::StoredEvent;
 use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
+use crate::status::text::vip_state_text;
 use crate::status::{MemberState, ProblemText, Serving, Status};
 use crate::telemetry::VOCABULARY;
 
@@ -234,9 +235,9 @@ fn node(status: &Status) -> Markup {
                 @for vip in &status.vips {
                     dt { (vip.name) }
                     dd {
-                        (vip.state.as_str()) " on " (vip.interface) ", priority " (vip.effective_priority)
+                        (vip_state_text(vip.state)) " on " (vip.interface) ", priority " (vip.effective_priority)
                         " (base " (vip.base_priority) "), "
-                        @if let Some(reason) = &vip.fence_missing { "no fence: " (reason) } @else { "fence on" }
+                        @if let Some(reason) = &vip.fence_missing { "no fence: " (reason) } @else { "fence on (a packet filter silences the VIP if this node hangs)" }
                     }
                 }
                 @if let Some(own) = own {

@@ -27,16 +27,29 @@ pub enum Outage {
 }
 
 impl Outage {
-    /// The outage in a few words.
-    pub fn text(self) -> &'static str {
+    /// What the outage means for a service, as the word after "is".
+    fn effect(self) -> &'static str {
         match self {
-            Self::NoHolder => "No holder",
-            Self::NoBackend => "No usable backend",
-            Self::SilentBackends => "No backend replies",
-            Self::PortClosed => "A port is closed to all nodes that check it",
-            Self::Full => "A port is full, and new clients get no reply",
-            Self::CheckFails => "The local program fails its check",
-            Self::Other => "An outage",
+            Self::Full => "overloaded",
+            _ => "down",
         }
+    }
+
+    /// The cause of the outage, as the end of a sentence.
+    fn cause(self) -> &'static str {
+        match self {
+            Self::NoHolder => "no node holds the VIP",
+            Self::NoBackend => "there is no usable backend",
+            Self::SilentBackends => "no backend replies to the clients",
+            Self::PortClosed => "the other nodes' test connections to a port at the VIP all fail",
+            Self::Full => "the connection limit is reached, and new clients get no reply",
+            Self::CheckFails => "the program fails its check on each node that serves the VIP",
+            Self::Other => "the status of a node with a newer version has the cause",
+        }
+    }
+
+    /// The effect and the cause, as the end of a sentence after "is".
+    pub fn text(self) -> String {
+        format!("{}: {}", self.effect(), self.cause())
     }
 }

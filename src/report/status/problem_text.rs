@@ -94,7 +94,7 @@ mod tests {
     use super::*;
     use crate::status::tests::{pair, report};
     use crate::status::{
-        BackendName, Checked, Excerpt, Status, Unusable, WrongEntry, duration_text,
+        BackendName, Checked, Excerpt, PathError, Status, Unusable, WrongEntry, duration_text,
     };
     use chinthe_core::CheckFailure;
     use std::net::IpAddr;
@@ -122,11 +122,11 @@ mod tests {
         };
         assert_eq!(
             message(None),
-            "`myweb` is full: it has as many connections on `ha1` as it may have"
+            "`myweb` is full: it has as many connections on `ha1` as its limit allows"
         );
         assert_eq!(
             message(Some("192.0.2.7".into())),
-            "`myweb` is full: it has as many connections on `ha1` as it may have, most of them from 192.0.2.7"
+            "`myweb` is full: it has as many connections on `ha1` as its limit allows, most of them from 192.0.2.7"
         );
     }
 
@@ -162,6 +162,43 @@ mod tests {
             is_own_limit: false,
         };
         assert!(hint(limit).contains("`proxy.max_connections`"));
+    }
+
+    #[test]
+    fn the_hint_for_a_dead_backend_of_a_forwarded_service_begins_with_the_backend() {
+        let through_vip = CheckedPath::Vip {
+            vip: "vi_1".into(),
+            member: "ha2".into(),
+        };
+        let to_backend = CheckedPath::Backend {
+            source: [192, 0, 2, 1].into(),
+        };
+        for (path, error, start) in [
+            (
+                through_vip.clone(),
+                PathError::NoBackend,
+                "start or repair the backends",
+            ),
+            (
+                through_vip,
+                PathError::Lossy,
+                "first check that each backend",
+            ),
+            (
+                to_backend,
+                PathError::Refused,
+                "first check that the backend runs",
+            ),
+        ] {
+            let fault = PathFault::Check {
+                service: "myweb".into(),
+                address: ([192, 0, 2, 2], 80).into(),
+                path,
+                error,
+            };
+            let hint = Problem::PathFails { fault }.describe("ha1").hint;
+            assert!(hint.starts_with(start), "{hint}");
+        }
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub fn render(status: &Status, earlier: Option<(&Status, Duration)>, width: usiz
         let delay = forwarding.delay_microseconds as f64 / 1000.0;
         writeln!(
             text,
-            "\nreplication: {copies} copies here, {unconfirmed} changes unconfirmed, delay {delay:.1} ms"
+            "\nconntrack replication: {copies} connections of other nodes copied to this one, {unconfirmed} changes unconfirmed, delay {delay:.1} ms"
         )
         .expect("a String takes all");
     }
@@ -163,6 +163,16 @@ pub(crate) fn state_text(state: MemberState) -> &'static str {
     }
 }
 
+/// A VIP's state on a node. The name `initialize` is that of VRRP, and users of keepalived know
+/// this state as FAULT.
+pub(crate) fn vip_state_text(state: VipState) -> &'static str {
+    if state == VipState::Initialize {
+        "initialize (FAULT)"
+    } else {
+        state.as_str()
+    }
+}
+
 fn vips(status: &Status) -> Table {
     let mut table = Table::new([
         "VIP",
@@ -194,8 +204,11 @@ fn vips(status: &Status) -> Table {
             vip.interface.clone(),
             vip.holder.clone().unwrap_or_else(|| "none".to_owned()),
             match vip.draining_connections {
-                Some(connections) => format!("{} (draining {connections})", vip.state.as_str()),
-                None => vip.state.as_str().to_owned(),
+                Some(connections) => format!(
+                    "{}, {connections} connections still open",
+                    vip_state_text(vip.state)
+                ),
+                None => vip_state_text(vip.state).to_owned(),
             },
             format!("{} (base {})", vip.effective_priority, vip.base_priority),
             vip.term.to_string(),

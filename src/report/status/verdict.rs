@@ -7,6 +7,7 @@ use super::model::Status;
 use super::outage::Outage;
 use super::phrases::{list, names};
 use super::problems::ProblemKind;
+use chinthe_core::MemberState;
 
 /// How well the cluster serves, as the first line of the status shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,21 +60,8 @@ impl Status {
                 services.entry(outage).or_default().push(&service.name);
             }
         }
-        let vacant = self.vips.iter().filter(|vip| vip.holder.is_none());
-        let vacant = names("", vacant.map(|vip| &vip.name));
-        let mut sentences = Vec::new();
-        if !vacant.is_empty() {
-            // The sentence says "knows no holder", not "has no holder", because this node may be
-            // the one that is cut off.
-            let concerned = names(
-                ", and so of ",
-                services.remove(&Outage::NoHolder).unwrap_or_default(),
-            );
-            sentences.push(format!(
-                "`{}` knows no holder of {vacant}{concerned}.",
-                self.node
-            ));
-        }
+        let without_holder = services.remove(&Outage::NoHolder).unwrap_or_default();
+        let mut sentences = self.vacancy_sentences(without_holder);
         let mut subjects = BTreeMap::<_, Vec<_>>::new();
         for (outage, services) in services {
             subjects.insert(
@@ -90,7 +78,52 @@ impl Status {
             }
         }
         for (outage, subjects) in subjects {
-            sentences.push(format!("{}: {}.", outage.text(), list("", subjects, ", ")));
+            let verb = if subjects.len() == 1 { "is" } else { "are" };
+            sentences.push(format!(
+                "{} {verb} {}.",
+                list("", subjects, ", "),
+                outage.text()
+            ));
+        }
+        sentences
+    }
+
+    /// The sentences about VIPs without a holder, at which these `services` listen.
+    fn vacancy_sentences(&self, services: Vec<&String>) -> Vec<String> {
+        let vacant = self.vips.iter().filter(|vip| vip.holder.is_none());
+        let vacant: Vec<_> = vacant.map(|vip| &vip.name).collect();
+        if vacant.is_empty() {
+            return Vec::new();
+        }
+        let are_all_vacant = vacant.len() == self.vips.len();
+        let noun = if vacant.len() == 1 { "VIP" } else { "VIPs" };
+        let vips = names("", vacant);
+        let subject = match services.len() {
+            0 => "The service is".to_owned(),
+            1 => names("", services) + " is",
+            _ => names("", services) + " are",
+        };
+        let mut sentences = vec![if are_all_vacant {
+            format!("{subject} down: no node holds the {noun} {vips}.")
+        } else {
+            // A service may still work at another VIP.
+            format!("{subject} down at the {noun} {vips}, which no node holds.")
+        }];
+        if let Some(majority) = &self.majority
+            && majority.present < majority.needed
+        {
+            sentences.push("Too few nodes are present for a majority.".into());
+        }
+        // This node may be the one that is cut off, while another one serves the clients.
+        let has_lost_member = self
+            .members
+            .iter()
+            .any(|member| member.state == MemberState::Dead);
+        if has_lost_member || !self.missing_nodes.is_empty() {
+            sentences.push(format!(
+                "This is the view of `{}`; a node that it can't reach may still serve the clients.",
+                self.node
+            ));
         }
         sentences
     }
@@ -140,12 +173,17 @@ mod tests {
             outage: Some(Outage::NoBackend),
             ..Service::default()
         });
-        assert_eq!(status.verdict().1, "No usable backend: `db`.");
+        assert_eq!(
+            status.verdict().1,
+            "`db` is down: there is no usable backend."
+        );
         status.vips[0].holder = None;
         status.services[0].outage = Some(Outage::NoHolder);
         assert_eq!(
             status.verdict().1,
-            "`ha1` knows no holder of `vi_1`, and so of `myweb`. No usable backend: `db`."
+            "`myweb` is down: no node holds the VIP `vi_1`. `db` is down: there is no usable backend."
         );
+        status.members[1].state = MemberState::Dead;
+        assert!(status.verdict().1.contains("This is the view of `ha1`;"));
     }
 }

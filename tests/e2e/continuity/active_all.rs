@@ -333,8 +333,11 @@ fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcom
     cluster.await_shares(&[1, 2])?;
     cluster.connect(30)?;
     // The node hears of its failed checks after the holder may have.
-    let is_named =
-        || doctor(1).is_ok_and(|findings| findings.contains("`ha3` gets no share of `vi_1`"));
+    let is_named = || {
+        doctor(1).is_ok_and(|findings| {
+            findings.contains("`ha3` gets no share of the clients of the active/active VIP `vi_1`")
+        })
+    };
     cluster.wait_for("the node's doctor to report it", is_named)?;
     let is_degraded = || {
         cluster

@@ -457,7 +457,7 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
 
     drop_packets(ha1.machine(), "input", &closed)?;
     cluster.await_shares(&["ha1", "ha2"])?;
-    await_status(3, "check it: `5001/tcp` of `vi_1`.")?;
+    await_status(3, "`5001/tcp` of `vi_1` is down: the other nodes' test")?;
 
     // Clients outweigh the checks, even if only one node gets some, and their connections are short.
     let client = cluster.lab.machine("client")?;
@@ -475,7 +475,7 @@ fn with_active_all_a_closed_port_takes_the_share_unless_all_nodes_have_it_closed
             drop(cluster.listeners[0][2].accept());
         }
         let status = ha1.command().arg("status").succeed();
-        status.is_ok_and(|status| status.contains("although clients arrive"))
+        status.is_ok_and(|status| status.contains("although real clients arrive"))
     })?;
     cluster.await_shares(&["ha1", "ha2"])
 }
@@ -493,7 +493,7 @@ fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restar
         "path_fails",
         &["no program on `ha1`", ":5001"],
     )?;
-    await_problem(&cluster.lab, "ha2", "no_spare", &["without `ha2`"])?;
+    await_problem(&cluster.lab, "ha2", "no_spare", &["if `ha2` fails"])?;
     let _on_vip = cluster
         .lab
         .machine("ha1")?

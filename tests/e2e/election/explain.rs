@@ -54,13 +54,17 @@ fn every_node_knows_the_reasons_of_all_nodes(sandbox: Sandbox) -> Outcome {
         await_reason(
             &cluster.lab,
             node,
-            &["ha1", "no candidate", "an operator drains it"],
+            &["ha1", "no candidate", "an operator has drained it"],
         )?;
     }
     ha1.command().args(["ready", "--node", "ha1"]).succeed()?;
     cluster.await_home()?;
     ha1.machine().unplug()?;
-    await_reason(&cluster.lab, ha2, &["ha1", "no candidate", "dead since 20"])?;
+    await_reason(
+        &cluster.lab,
+        ha2,
+        &["ha1", "no candidate", "dead or unreachable since 20"],
+    )?;
     await_reason(
         &cluster.lab,
         ha1,

@@ -86,7 +86,8 @@ fn a_command_returns_when_the_vip_has_moved_or_reports_why_it_cannot(sandbox: Sa
     // A refused move leaves the earlier one in force.
     let (status, printed) = say(ha3, &["move", "vi_1", "ha1", "--for", "1h"])?;
     assert!(
-        status == Some(1) && printed.contains("`vi_1` can't move to `ha1`: an operator drains it"),
+        status == Some(1)
+            && printed.contains("`vi_1` can't move to `ha1`: an operator has drained it"),
         "{printed}"
     );
     let until = ha3.status()?["overrides"][2]["until"]

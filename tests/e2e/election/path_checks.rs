@@ -280,7 +280,7 @@ fn a_holder_that_forwards_nothing_to_one_backend_is_named_and_stays(sandbox: San
             "path_fails",
             &[
                 "`direct` through `vi_1`",
-                "on `ha1`: a part of the attempts",
+                "on `ha1`: some of the test connections",
             ],
         )?;
     }

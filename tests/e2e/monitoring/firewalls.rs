@@ -351,7 +351,9 @@ fn a_reload_names_a_closed_new_port_and_the_status_names_only_its_service(
             .arg("status")
             .exit_with(WELL_OR_DEGRADED)
             .unwrap_or_default();
-        status.starts_with("A port is closed to all nodes that check it: `db`.\n")
+        status.starts_with(
+            "`db` is down: the other nodes' test connections to a port at the VIP all fail.\n",
+        )
     });
     assert!(
         found.is_ok() && !status.contains("path_check = false"),

@@ -75,7 +75,10 @@ fn a_service_without_a_usable_backend_is_named_with_the_reasons(sandbox: Sandbox
     let ha1 = cluster.node("ha1")?;
     await_none(&cluster.lab, &["ha1", "ha2"])?;
     operate(ha1, &["drain", "myweb/web1"])?;
-    let note = ("drained".into(), "in drain or maint: `myweb/web1`".into());
+    let note = (
+        "drained".into(),
+        "taken out of service by an operator (drain or maint): `myweb/web1`".into(),
+    );
     assert_eq!(problems(ha1)?, [note], "web2 is left");
     operate(ha1, &["weight", "myweb/web2", "0"])?;
     let reasons = ["`myweb`", "`web1` is drained", "`web2` has the weight 0"];

@@ -130,7 +130,7 @@ fn the_status_names_each_process_that_could_not_be_confined(sandbox: Sandbox) ->
             command.pre_exec(|| Ok(remove_capability_from_bounding_set(CapabilitySet::SETUID)?))
         };
     })?;
-    for process in ["the guard", "the forwarder"] {
+    for process in ["guard process", "forwarder process"] {
         await_listed(&lab, "ha1", "process_unconfined", &[process])?;
     }
     Ok(())

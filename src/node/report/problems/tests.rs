@@ -556,7 +556,7 @@ fn a_service_without_a_usable_backend_has_the_reason_for_each() {
         pair.messages(),
         [
             "no backend of `myweb` is usable: `web1` is drained, `web2` has the weight 0",
-            "in drain or maint: `myweb/web1`"
+            "taken out of service by an operator (drain or maint): `myweb/web1`"
         ]
     );
     pair.set("web2", OverrideValue::State(AdminState::Maint));
@@ -564,7 +564,7 @@ fn a_service_without_a_usable_backend_has_the_reason_for_each() {
         pair.messages(),
         [
             "no backend of `myweb` is usable: `web1` is drained, `web2` is in maintenance",
-            "in drain or maint: `myweb/web1`, `myweb/web2`"
+            "taken out of service by an operator (drain or maint): `myweb/web1`, `myweb/web2`"
         ]
     );
     let backends = &FILE[FILE.find("[[service.backend]]").expect("it has some")..];
@@ -603,7 +603,9 @@ fn a_missing_node_is_reported_once_with_the_reason_if_there_is_one() {
     pair.run_for(3);
     assert_eq!(
         pair.messages(),
-        ["`ha3` (192.168.56.23) is missing: nothing arrives from it"]
+        [
+            "`ha3` (192.168.56.23) is missing: the configuration names this node, but no message arrives from it"
+        ]
     );
     for (reject, expected) in [
         (
@@ -700,7 +702,10 @@ fn a_backend_is_silent_after_ten_clients_in_ten_seconds_and_until_its_next_byte(
     assert_eq!(pair.kinds(), ["backend_silent"]);
     assert_eq!(pair.first_line(), "`ha1` holds `vi_1`. There is 1 problem.");
     pair.relay("web2", 11, 1, 0);
-    assert_eq!(pair.first_line(), "No backend replies: `myweb`.");
+    assert_eq!(
+        pair.first_line(),
+        "`myweb` is down: no backend replies to the clients."
+    );
     pair.relay("web1", 1, 0, 1);
     assert_eq!(
         pair.messages(),
@@ -783,7 +788,10 @@ fn a_backend_that_got_no_client_is_not_blamed() {
             "connections of `ha1` to `myweb/web1` fail, although no health check reports it as down"
         ]
     );
-    assert_eq!(pair.first_line(), "No usable backend: `myweb`.");
+    assert_eq!(
+        pair.first_line(),
+        "`myweb` is down: there is no usable backend."
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 
 use super::controls::{move_button, state_buttons};
 use crate::admin::overrides::OverrideList;
-use crate::status::text::{bytes_text, reply_time_text, state_text};
+use crate::status::text::{bytes_text, reply_time_text, state_text, vip_state_text};
 use crate::status::{
     AdminState, Backend, BackendName, Member, MemberState, ProblemKind, Service, Status, Subject,
     Verdict, Vip, VipState, duration_text,
@@ -25,18 +25,18 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
                     h2 { (vip.name) " " span.address { (vip.addresses.join(" ")) } }
                     p.holder { strong { (vip.holder.as_deref().unwrap_or("no node")) } " holds it" }
                     p.more {
-                        "on " (status.node) ": " (vip.state.as_str()) " for " (duration(vip.since, now))
+                        "on " (status.node) ": " (vip_state_text(vip.state)) " for " (duration(vip.since, now))
                         ", term " (vip.term)
                     }
                     @if let Some(shares) = vip.shares_text() { p.more { "shares: " (shares) } }
                     @if !vip.local_ports.is_empty() { p.more { "local ports: " (crate::status::list("", &vip.local_ports, ", ")) } }
-            @for (name, outage) in &vip.outages { p.outage { (outage.text()) ": " strong { (name) } } }
+            @for (name, outage) in &vip.outages { p.outage { strong { (name) } " is " (outage.text()) } }
             @if let Some(open) = vip.local_connections_text() { p.more { "connections at local ports: " (open) } }
                     @if let Some(results) = vip.path_text() { p.more { "path check: " (results) } }
                     @if status.vips.len() == 1 {
                         @for service in &status.services {
                             @if let Some(outage) = service.outage {
-                                p.outage { (outage.text()) ": " strong { (service.name) } }
+                                p.outage { strong { (service.name) } " is " (outage.text()) }
                             }
                         }
                     }

@@ -62,7 +62,7 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
     let page = render(&status);
     assert!(page.contains("<strong>no node</strong> holds it"), "{page}");
     assert!(
-        page.contains("</strong> knows no holder of <strong>vi_1</strong>."),
+        page.contains(" is down: no node holds the VIP <strong>vi_1</strong>."),
         "{page}"
     );
     assert!(

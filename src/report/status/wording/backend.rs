@@ -10,7 +10,7 @@ use chinthe_core::CheckFailure;
 pub(crate) fn backend_on_node(_node: &str, backend: &BackendName, address: &IpAddr) -> Wording {
     Wording::of_cluster(
         format!(
-            "`{backend}` gets no clients: {address} is on a node, whose kernel can't have both its connections and their copies"
+            "`{backend}` gets no clients: {address} is on a node of the cluster, and `forward = \"kernel\"` works only with backends on other machines"
         ),
         "move the backend to another machine, or use `forward = \"proxy\"`",
     )
@@ -19,7 +19,7 @@ pub(crate) fn backend_on_node(_node: &str, backend: &BackendName, address: &IpAd
 pub(crate) fn few_source_ports(node: &str, backend: &BackendName, vip: &IpAddr) -> Wording {
     Wording::of_node(
         format!(
-            "the source ports of {vip} for `{backend}` run out on `{node}`; new clients may get no answer"
+            "`{node}` is running out of source ports for its connections from {vip} to the backend `{backend}`; new clients may get no answer"
         ),
         "add backend addresses or VIPs; for UDP, a shorter `timeout.client` helps, too",
     )
@@ -36,7 +36,7 @@ pub(crate) fn backend_silent(
             list(" at ", only_at, ", ")
         ),
         &format!(
-            "look at the backend and its log; `chinthe drain {backend}` takes it out, and a `check` that sends a request does that by itself; \
+            "look at the backend and its log; `chinthe drain {backend}` takes it out of service, and a health check that sends a request would do that automatically; \
                 port scanners can cause this if there are no other clients; for a protocol without replies, set `replies = false`"
         ),
     )
@@ -48,8 +48,10 @@ pub(crate) fn backend_unavailable(
     failure: &CheckFailure,
 ) -> Wording {
     Wording::of_cluster(
-        format!("`{backend}` has another role: {failure}"),
-        "it gets clients when it passes the check",
+        format!(
+            "`{backend}` gets no clients, because its health check shows that it has another role, such as replica instead of primary: {failure}"
+        ),
+        "this is normal for a check with `tests_role`; the backend gets clients when it passes the check, for example after a promotion",
     )
 }
 
@@ -117,7 +119,7 @@ fn describe_failure(
     let plain = &*failure.to_string();
     let (reason, hint) = match failure {
         CheckFailure::Resolve => (
-            "its name has no address",
+            "its DNS name has no address",
             "look at the name and the name server",
         ),
         CheckFailure::Command(_) => (plain, &*command_hint),
@@ -130,12 +132,12 @@ fn describe_failure(
             connect_hint("look at the host, its load, and firewalls"),
         ),
         CheckFailure::Unreachable => (
-            "there is no way to it",
+            "no route to host, or a packet filter rejects the connection",
             connect_hint("look at the host, the routes, and firewalls"),
         ),
         CheckFailure::Status(_) | CheckFailure::Answer(_) => (
             plain,
-            "look at the backend's log; if the answer is right, correct the `check`, or set its `tests_role` for replicas",
+            "look at the backend's log; if the answer is right, correct the `check`, or set `tests_role = true` in it if replicas are meant to fail it",
         ),
         CheckFailure::Tls(_) => (
             plain,
@@ -152,13 +154,13 @@ fn describe_failure(
 /// Why a backend gets no new connections, and what to do.
 pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
     const END_OVERRIDE: &str = "`chinthe ready SERVICE/BACKEND` ends a drain or maint";
-    const END_DRAIN: &str = "the backend asks for this drain; end it there";
+    const END_DRAIN: &str = "the backend itself asks for no new clients, in its reply to the check; change that on the backend";
     match why {
         Unusable::Drained => ("is drained", END_OVERRIDE),
         Unusable::Maintenance => ("is in maintenance", END_OVERRIDE),
         Unusable::Down => (
             "is down",
-            "repair a backend that is down; its own problem has the reason",
+            "repair a backend that is down; the status lists each one with the reason",
         ),
         Unusable::Unchecked => (
             "has not been checked yet",
@@ -180,11 +182,11 @@ pub(super) fn describe_unusable(why: Unusable) -> (&'static str, &'static str) {
         ),
         Unusable::Refuses => (
             "does not accept connections",
-            "start the program at the port that the clients get; a `check` of that port lets the others replace it",
+            "start the program at the port in the backend's `address`; with a health `check` of that port, chinthe would mark the backend as down and use the others",
         ),
         Unusable::NotTried => (
             "was not tried",
-            "a client of a primary, or a sticky one, gets another backend when its own is down or drained",
+            "this service ties clients to one backend (the primary, or by stickiness); they get another backend only when that one is marked down or drained",
         ),
     }
 }

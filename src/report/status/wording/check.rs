@@ -27,7 +27,7 @@ pub(crate) fn check_fails(
                         describe_interface(interface, InterfaceFault::Down).1
                     }
                     Checked::File => {
-                        "it succeeds while its file has the number 0; look at what writes the file"
+                        "the check passes only while its file contains the number 0; look at what writes the file"
                             .to_owned()
                     }
                 };
@@ -43,6 +43,6 @@ pub(crate) fn check_fails(
 pub(crate) fn replica_silent(node: &str, check: &str, failure: &CheckFailure) -> Wording {
     Wording::of_node(
         format!("check `{check}` gets no reply on `{node}`: {failure}"),
-        "if a replica should run there, start it; otherwise it can't become the primary",
+        "the check passes on another node, which has the primary. If a replica should run on this node, start it: a stopped replica can't become the primary",
     )
 }

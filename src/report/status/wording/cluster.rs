@@ -8,6 +8,9 @@ use crate::status::phrases::{Excerpt, duration_text};
 use crate::status::problem_details::{Majority, Mismatch, Peer, WrongEntry};
 use crate::status::subject::Subject;
 
+/// The end of a hint about a node that the configuration names.
+const REMOVE_NODE: &str = "remove its address from the configuration file of all nodes (usually in `[cluster.nodes]`), and reload";
+
 pub(crate) fn no_majority(_node: &str, _cluster: &str, majority: &Majority) -> Wording {
     let Majority {
         present,
@@ -17,7 +20,7 @@ pub(crate) fn no_majority(_node: &str, _cluster: &str, majority: &Majority) -> W
     let numbers = format!("{present} of {expected_nodes} nodes are present, {needed} are needed");
     Wording::of_cluster(
         format!("no majority: {numbers} to hold a VIP"),
-        "start the missing nodes",
+        "with `quorum = \"majority\"`, a node holds a VIP only while it reaches more than half of the nodes. Start the missing nodes; if they run, look at the network, and allow 7780/udp between the nodes in both directions",
     )
 }
 
@@ -25,22 +28,26 @@ pub(crate) fn voters_differ(node: &str, member: &str, is_listed: &bool) -> Wordi
     if *is_listed {
         Wording::of_node(
             format!(
-                "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes"
+                "`[cluster.nodes]` of `{member}` and `{node}` differ by more than one node: they give each other no votes, so there may be no majority for holding a VIP"
             ),
-            "give the node with the wrong list the file that most nodes have, and restart it",
+            "copy the configuration file that most nodes have to the node with the wrong list, and restart chinthe there",
         )
     } else {
         Wording::of_node(
-            format!("`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count"),
-            "add it there on all nodes and run `chinthe reload --cluster`, or stop it",
+            format!(
+                "`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count for the majority that a node needs to hold a VIP"
+            ),
+            "add the node to `[cluster.nodes]` on all nodes and run `chinthe reload --cluster`; if it doesn't belong to the cluster, stop chinthe on it",
         )
     }
 }
 
 pub(crate) fn voter_starting(_node: &str, member: &str) -> Wording {
     Wording::of_cluster(
-        format!("`{member}` doesn't vote yet"),
-        "it votes a little more than `hang_timeout` after its start, or after the reload that turns the quorum on; stop no other node until then",
+        format!(
+            "`{member}` doesn't vote yet, so it doesn't count for the majority that a node needs to hold a VIP"
+        ),
+        "this ends by itself: after its start, or after a reload that turns `quorum` on, a node waits a little longer than `cluster.hang_timeout` before it votes. Don't stop another node until then",
     )
 }
 
@@ -55,7 +62,7 @@ pub(crate) fn peer_refused(node: &str, peer: &Peer, mismatch: &Mismatch) -> Word
         }
         Mismatch::Cluster => (
             "its `cluster.name` differs",
-            "use the same name in the files of both nodes, or remove the other cluster's node from `seeds`",
+            "use the same name in the files of both nodes, or, if that node belongs to another cluster, remove its address from the configuration file",
         ),
         Mismatch::Version => (
             "its version of chinthe is incompatible",
@@ -74,36 +81,44 @@ pub(crate) fn peer_refused(node: &str, peer: &Peer, mismatch: &Mismatch) -> Word
 
 pub(crate) fn member_lost(_node: &str, member: &str, is_named: &bool) -> Wording {
     let removal = if *is_named {
-        "remove it from `[cluster.nodes]` and `seeds`".to_owned()
+        REMOVE_NODE.to_owned()
     } else {
         format!("run `chinthe forget {member}`")
     };
     let hint = format!(
-        "look at the network between the nodes, and whether its host and its daemon run; if it is gone for good, {removal}"
+        "check that its machine is up, that chinthe runs there, and that 7780/udp passes between the nodes; if it is gone for good, {removal}"
     );
     Wording::of_cluster(format!("`{member}` is unreachable"), &hint)
 }
 
 pub(crate) fn member_missing(_node: &str, peer: &Peer) -> Wording {
-    let hint = "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the \
-                way; if the node is gone for good, remove it from `[cluster.nodes]` and `seeds`";
-    Wording::of_cluster(format!("{peer} is missing: nothing arrives from it"), hint)
+    let hint = &format!(
+        "start chinthe there, and allow 7780/udp between the nodes in both directions; `chinthe doctor` tests the connection; if the node is gone for good, {REMOVE_NODE}"
+    );
+    Wording::of_cluster(
+        format!(
+            "{peer} is missing: the configuration names this node, but no message arrives from it"
+        ),
+        hint,
+    )
 }
 
 pub(crate) fn one_way_traffic(node: &str, member: &str, sender: &Option<String>) -> Wording {
+    let hint = format!(
+        "allow 7780/udp between the nodes in both directions; `sudo chinthe doctor` on `{member}` prints the commands for its firewall"
+    );
     if let Some(sender) = sender {
         Wording::of_cluster(
-            format!("`{member}` receives only the multicast messages of `{sender}`"),
-            "allow 7780/udp between the nodes in both directions",
+            format!(
+                "`{member}` receives only the multicast messages of `{sender}`; the unicast messages to its port 7780/udp don't arrive"
+            ),
+            &hint,
         )
     } else {
         let message = format!(
-            "`{member}` receives nothing from `{node}`, although `{node}` receives its messages"
+            "`{member}` receives nothing from `{node}`, although `{node}` receives its messages: the traffic between the nodes is blocked in one direction"
         );
-        Wording::of_node(
-            message,
-            "allow 7780/udp between the nodes in both directions",
-        )
+        Wording::of_node(message, &hint)
     }
 }
 
@@ -146,7 +161,7 @@ pub(crate) fn node_entry_wrong(_node: &str, name: &str, entry: &WrongEntry) -> W
         }
         WrongEntry::Name { option } => Wording::of_cluster(
             format!("no node is called `{name}`, so its entry in {option} has no effect"),
-            "use the names of the members there, or give the nodes their names in `[cluster.nodes]`",
+            "use the node names that `chinthe status` lists under MEMBER, or give the nodes their names in `[cluster.nodes]`",
         ),
     }
 }
@@ -154,14 +169,20 @@ pub(crate) fn node_entry_wrong(_node: &str, name: &str, entry: &WrongEntry) -> W
 pub(crate) fn node_stopped(_node: &str, member: &str) -> Wording {
     Wording::of_cluster(
         format!("`{member}` has stopped"),
-        "start chinthe there; if it is gone for good, remove it from `[cluster.nodes]` and `seeds`",
+        &format!(
+            "chinthe was shut down cleanly on that node; `systemctl start chinthe` there starts it again. If the node is gone for good, {REMOVE_NODE}"
+        ),
     )
 }
 
 pub(crate) fn drained(_node: &str, targets: &Excerpt<Subject>) -> Wording {
     Wording::of_cluster(
-        targets.text("in drain or maint: ", ", ", |target| format!("`{target}`")),
-        "`chinthe ready` ends that",
+        targets.text(
+            "taken out of service by an operator (drain or maint): ",
+            ", ",
+            |target| format!("`{target}`"),
+        ),
+        "`chinthe ready SERVICE/BACKEND` puts a backend back into service, and `chinthe ready --node NODE` a node",
     )
 }
 

@@ -3,7 +3,7 @@
 /// A hint on why a command can fail in the daemon although it works in a shell.
 pub(super) const RESTRICTIONS: &str = "commands run without privileges, and with the restrictions of the systemd unit (`systemctl cat chinthe`)";
 
-pub(super) const RING_NEEDS: &str = "the rules need the modules nft_fwd_netdev, nft_socket, nft_tproxy and nft_dup_ipv4, outside of a user namespace";
+pub(super) const RING_NEEDS: &str = "to keep connections open through a move, chinthe needs the kernel modules nft_fwd_netdev, nft_socket, nft_tproxy and nft_dup_ipv4, and must not run in a user namespace, such as a rootless container";
 
 /// What is wrong, and what the operator can do about it.
 pub(crate) struct Wording {

@@ -14,7 +14,7 @@ pub(crate) fn control_loop_hangs(node: &str, age: &Duration) -> Wording {
             "the control loop of `{node}` has not run for {:.0} s",
             age.as_secs_f64()
         ),
-        "the log may show the cause; a restart of the daemon helps at once",
+        "the daemon hangs, so this status is out of date; `journalctl -u chinthe` may show the cause, and `systemctl restart chinthe` ends the hang",
     )
 }
 
@@ -25,9 +25,12 @@ pub(crate) fn node_starting(node: &str) -> Wording {
 }
 
 pub(crate) fn node_not_ready(node: &str, unmet: &[String]) -> Wording {
-    let hint = "it has to listen, to check its backends once, and to receive the other nodes' state; with a majority it votes only `hang_timeout` after its start or the quorum's; see its log";
+    let hint = "a node holds no VIP until it has opened the ports of its services (listeners), checked each backend once (health checks), and received the state of the other nodes (cluster state). With a majority quorum it also waits for `cluster.hang_timeout` (voting). If this lasts, see the other problems and the node's log";
     Wording::of_node(
-        format!("`{node}` is not ready{}", list(": ", unmet, ", ")),
+        format!(
+            "`{node}` is not ready{}",
+            list("; it still waits for: ", unmet, ", ")
+        ),
         hint,
     )
 }
@@ -35,7 +38,7 @@ pub(crate) fn node_not_ready(node: &str, unmet: &[String]) -> Wording {
 pub(crate) fn connection_table_full(node: &str, size: &u64) -> Wording {
     Wording::of_node(
         format!(
-            "the kernel of `{node}` drops new connections: its table of tracked connections (conntrack) has its limit of {size} entries"
+            "the kernel of `{node}` drops new connections: its table of tracked connections (conntrack) has reached its limit of {size} entries"
         ),
         "raise `net.netfilter.nf_conntrack_max`; `conntrack -L` shows what fills the table",
     )
@@ -51,7 +54,9 @@ pub(crate) fn forwarding_missing(node: &str, failure: &Failure) -> Wording {
 
 pub(crate) fn process_unconfined(node: &str, process: &str, error: &str) -> Wording {
     Wording::of_node(
-        format!("the {process} of `{node}` keeps more privileges than it needs: {error}"),
+        format!(
+            "chinthe's {process} process on `{node}` keeps more privileges than it needs: {error}"
+        ),
         "a start as root needs CAP_SETUID and CAP_SETGID, and the kernel needs seccomp; correct the unit or the container, and restart chinthe",
     )
 }
@@ -59,28 +64,28 @@ pub(crate) fn process_unconfined(node: &str, process: &str, error: &str) -> Word
 pub(crate) fn kernel_refuses(node: &str, part: &Part, error: &str) -> Wording {
     let hint = match part {
         Part::Routes => {
-            "the gateway has to be in the subnet of the VIP, written with its prefix length, or of another address"
+            "the gateway of a route has to be in the subnet of the VIP, or of another address of the node; write the VIP with its prefix length"
         }
         Part::SharedPorts => {
-            "it needs the module nft_tproxy; `share_port = false` works without it"
+            "the kernel needs the module nft_tproxy; `share_port = false` works without it"
         }
         Part::Spreading => {
-            "it needs the modules nft_fwd_netdev and nft_hash, outside of a user namespace; `active = \"holder\"` works without them"
+            "the kernel needs the modules nft_fwd_netdev and nft_hash, and chinthe must not run in a user namespace; `active = \"holder\"` works without them"
         }
-        Part::Forwarding => "it needs nf_tables with NAT",
+        Part::Forwarding => "the kernel needs nf_tables with NAT",
         Part::Clients => {
-            "it needs nf_tables; without the rules, admit the nodes at `local_ports`, or set `path_check = false` for the VIP"
+            "the kernel needs nf_tables; otherwise open `local_ports` for the other nodes in the firewall, or set `path_check = false` for the VIP"
         }
         Part::Ring => RING_NEEDS,
         Part::Beacons => {
-            "let UDP to 239.255.77.81 port 7781 out in the firewall; the fence then returns by itself"
+            "allow outgoing UDP to 239.255.77.81 port 7781 in the firewall. Until then the fence is off, which is the packet filter that silences the VIPs of a hung node"
         }
-        Part::Tunnel => "it needs the module vxlan, and port 7782/udp",
+        Part::Tunnel => "the kernel needs the module vxlan, and port 7782/udp",
         Part::OwnPackets => {
-            "it needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT"
+            "the kernel needs the module nft_ct; without the rules, keep 7780/udp and 7781/udp out of the host's NAT"
         }
         Part::TunnelRules => {
-            "it needs nf_tables; without the rules, other machines can send into the tunnel"
+            "the kernel needs nf_tables; without the rules, other machines can send into the tunnel"
         }
     };
     Wording::of_node(format!("the kernel of `{node}` refuses {error}"), hint)
@@ -89,16 +94,18 @@ pub(crate) fn kernel_refuses(node: &str, part: &Part, error: &str) -> Wording {
 pub(crate) fn forwarding_overridden(node: &str, address: &SocketAddr) -> Wording {
     Wording::of_node(
         format!(
-            "a NAT rule of another program on `{node}` has translated connections to {address}; no other node can continue them"
+            "a NAT rule of another program on `{node}` has translated connections to {address}; these connections would not survive a failover"
         ),
-        "find the rule with `nft list ruleset`, and give its chain a priority above -198",
+        "find the rule with `nft list ruleset`, and give its chain a priority above -198, so that chinthe's NAT rules come first",
     )
 }
 
 pub(crate) fn node_late(node: &str) -> Wording {
     Wording::of_node(
-        format!("`{node}` has lately got no CPU time for more than a quarter of `hang_timeout`"),
-        "its VIPs move if that lasts for all of `cluster.hang_timeout`; give the daemon more CPU time, or raise the option; \
+        format!(
+            "within the last five minutes, chinthe on `{node}` was paused or got no CPU time for more than a quarter of `hang_timeout`"
+        ),
+        "after a pause as long as `cluster.hang_timeout`, the node counts as hung and its VIPs fail over; give the daemon more CPU time, or raise the option; \
                 `chinthe_driver_lateness_seconds` has the times",
     )
 }
@@ -113,7 +120,7 @@ pub(crate) fn draining_blocked(node: &str) -> Wording {
 }
 
 pub(crate) fn out_of_resources(node: &str) -> Wording {
-    let hint = "raise `LimitNOFILE` in the unit; each connection needs two descriptors";
+    let hint = "raise `LimitNOFILE` in the systemd unit; each connection needs two descriptors";
     Wording::of_node(
         format!("`{node}` has no file descriptor or memory left: clients have to wait"),
         hint,
@@ -125,15 +132,17 @@ pub(crate) fn reload_refused(node: &str, error: &str) -> Wording {
         format!("`{node}` has refused its new configuration and uses the old one: {error}");
     Wording::of_node(
         message,
-        "a restart would use that file; `chinthe doctor` on the node lists its errors. Correct them, then `chinthe reload`",
+        "the refused file is still on disk, so chinthe may fail at its next start; `chinthe doctor` on the node lists its errors. Correct them, then `chinthe reload`",
     )
 }
 
 pub(crate) fn secret_rotating(node: &str, used: &u32, others: &[u32]) -> Wording {
     let others = list("", others.iter().map(|id| format!("{id:08x}")), ", ");
-    let hint = "this ends when `chinthe secret rotate` has finished on all nodes";
+    let hint = "the numbers only identify the secrets; this note ends when `chinthe secret rotate` has finished on all nodes";
     Wording::of_node(
-        format!("`{node}` uses the secret {used:08x}, and also accepts {others}"),
+        format!(
+            "the cluster's shared secret is being changed: `{node}` uses the secret {used:08x}, and also accepts {others}"
+        ),
         hint,
     )
 }

@@ -42,7 +42,7 @@ pub(crate) fn service_without_backend(
 pub(crate) fn service_silent(node: &str, service: &str) -> Wording {
     Wording::of_node(
         format!("no backend of `{service}` replies to the clients of `{node}`"),
-        "look at the backends, and at whether they expect the header of `send_proxy`; for a protocol without replies, set `replies = false`",
+        "look at the backends, and at whether they expect the PROXY protocol header of `send_proxy`; for a protocol without replies, set `replies = false`",
     )
 }
 
@@ -80,12 +80,12 @@ pub(crate) fn connection_limit(
 ) -> Wording {
     let source = list(", most of them from ", main_source, "");
     let message = format!(
-        "`{service}` is full: it has as many connections on `{node}` as it may have{source}"
+        "`{service}` is full: it has as many connections on `{node}` as its limit allows{source}"
     );
     let limit = if *is_own_limit {
         "the service's `max_connections`"
     } else {
-        "`proxy.max_connections` and `LimitNOFILE` in the unit"
+        "`proxy.max_connections` and `LimitNOFILE` in the systemd unit"
     };
     let hint = format!(
         "further clients wait; raise {limit}, or limit single clients with `max_connections_per_source`"
@@ -103,7 +103,7 @@ pub(crate) fn port_full(node: &str, service: &str) -> Wording {
 pub(crate) fn limit_near(node: &str, service: &Option<String>) -> Wording {
     Wording::of_node(
         format!(
-            "`{node}` has over 80 % of the connections that it may have{}",
+            "`{node}` uses over 80 % of its connection limit{}",
             names(" for ", service)
         ),
         "at the limit new clients wait; raise `max_connections`",

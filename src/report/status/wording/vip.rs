@@ -17,22 +17,21 @@ pub(crate) fn vip_without_holder(
 ) -> Wording {
     let reasons = reasons.text("; ", "; ", |(node, reason)| format!("`{node}`: {reason}"));
     let hint = if *is_address_answered {
-        "in a migration from keepalived, run `chinthe adopt`. Otherwise find the machine that answers for the address, and stop it or remove the address there; it may be a holder \
-                whose messages do not arrive, or a copy of its virtual machine"
+        "a takeover would put the address on two machines. If a node is unreachable, it may still hold the VIP: allow 7780/udp between the nodes in both directions. In a migration from keepalived, run `chinthe adopt`. Otherwise find the machine that answers for the address, such as a copy of a virtual machine, and stop it or remove the address there"
     } else {
-        "remove the cause on one of the nodes; the other problems may show it"
+        "the message has the reason why each node doesn't take the VIP; repairing one node is enough. Other problems in the status may have details"
     };
     Wording::of_cluster(format!("no node holds `{vip}`{reasons}"), hint)
 }
 
 pub(crate) fn vip_conflict(_node: &str, vip: &str, holders: &BTreeSet<String>) -> Wording {
     let holders = names(": ", holders);
-    let hint = "make sure that the nodes reach each other on 7780/udp";
+    let hint = "this is a split brain: make sure that the nodes reach each other on 7780/udp; all but one then release the VIP";
     Wording::of_cluster(format!("several nodes hold `{vip}`{holders}"), hint)
 }
 
 pub(crate) fn vip_used_elsewhere(_node: &str, vip: &str, mac: &Mac) -> Wording {
-    let hint = "in a migration from keepalived, run `chinthe adopt`. Otherwise find this MAC address on the switch, and remove the VIP there; it may be an old host with keepalived, \
+    let hint = "in a migration from keepalived, run `chinthe adopt`. Otherwise find the machine with this MAC address, for example on the switch, and remove the VIP from it; it may be an old host with keepalived, \
                 or a node whose messages do not arrive";
     Wording::of_cluster(
         format!("a machine outside the cluster uses the address of `{vip}`: {mac}"),
@@ -61,7 +60,9 @@ pub(crate) fn vip_address_added(node: &str, vip: &str, address: &str) -> Wording
 
 pub(crate) fn address_pending(node: &str, vip: &str, address: &IpAddr) -> Wording {
     Wording::of_node(
-        format!("`{node}` holds `{vip}`, but has not acquired its new address {address}"),
+        format!(
+            "`{node}` holds `{vip}`, but has not acquired its new address {address}, which a reload has added to the VIP"
+        ),
         "reload all nodes, because one may still have the address in another VIP; check that no other machine uses it",
     )
 }
@@ -95,7 +96,7 @@ pub(crate) fn draining_unavailable(node: &str, vip: &str, refusal: &Option<Strin
     let (cause, hint) = match refusal {
         Some(reason) => (format!("its kernel refuses {reason}"), RING_NEEDS),
         None => (
-            "no test packet with a client's source address arrives from the next holder".into(),
+            "the next holder would have to pass their packets back to this node, but no test packet with a client's source address arrives from it".into(),
             "a port filter of the hypervisor or switch may drop such packets: allow foreign source addresses from the nodes. Or the other node has a smaller MTU, or its kernel or firewall has a problem of its own",
         ),
     };
@@ -106,8 +107,9 @@ pub(crate) fn draining_unavailable(node: &str, vip: &str, refusal: &Option<Strin
 }
 
 pub(crate) fn notify_failed(node: &str, vip: &str, reason: &str) -> Wording {
-    let hint =
-        format!("it runs again until it succeeds, at once after `chinthe reload`; {RESTRICTIONS}");
+    let hint = format!(
+        "chinthe repeats the notify command until it succeeds, and `chinthe reload` repeats it at once; {RESTRICTIONS}"
+    );
     Wording::of_node(
         format!("`notify` of `{vip}` has failed on `{node}`: {reason}"),
         &hint,
@@ -125,7 +127,9 @@ pub(crate) fn failback_delayed(_node: &str, vip: &str, member: &str) -> Wording 
         format!("`{vip}` does not return to `{member}` yet: `{member}` has lost it repeatedly");
     Wording::of_cluster(
         message,
-        &format!("`chinthe move {vip} {member}` moves it at once"),
+        &format!(
+            "`chinthe move {vip} {member}` moves it at once; otherwise the failback happens by itself after a delay, which prevents flapping"
+        ),
     )
 }
 
@@ -134,17 +138,19 @@ pub(crate) fn no_spare(_node: &str, vips: &Excerpt<String>, missing: &MissingSpa
     let vips = vips.text("", ", ", |vip| format!("`{vip}`"));
     let hint = match missing.plan {
         None => &format!(
-            "switch no node off; start or repair the missing one. `chinthe explain {first}` lists the nodes"
+            "there is no redundancy, so don't stop or reboot a working node now. First start or repair the node that can't take over; `chinthe explain {first}` shows the state of each node"
         ),
-        Some(NoSparePlan::SingleNode) => "a second node gives high availability",
+        Some(NoSparePlan::SingleNode) => {
+            "only one node of this cluster can hold VIPs; add a second one for high availability"
+        }
         Some(NoSparePlan::TwoVoters) => {
-            "add a third node, for example a `witness`, or use `quorum = \"none\"`"
+            "a majority of two nodes needs both: add a third node, for example a `witness` that only votes, or use `quorum = \"none\"`"
         }
         Some(NoSparePlan::Primary) => {
-            "the VIP follows a primary, so another node can serve only after its promotion"
+            "this is as configured: the VIP belongs on the node with the primary server, such as a database. Another node can serve only after its replica is promoted"
         }
         Some(NoSparePlan::Drain) => {
-            "switch no other node off until the drained one is back and `ready`"
+            "don't stop or reboot another node until the drained node runs, and `chinthe ready --node NODE` has put it back into service"
         }
     };
     Wording::of_cluster(
@@ -158,7 +164,7 @@ impl MissingSpare {
     pub fn text(&self) -> String {
         let nodes = self.needed_nodes.iter().map(|node| format!("`{node}`"));
         format!(
-            "without {}, {}",
+            "if {} fails, {}",
             list("", nodes, " or "),
             describe_shortage(self.shortage)
         )
@@ -169,9 +175,11 @@ impl MissingSpare {
 pub fn describe_shortage(shortage: Shortage) -> &'static str {
     match shortage {
         Shortage::NoEligibleNode => "no node could hold the VIP",
-        Shortage::OnlyWorseNodes => "the next node has a fault, or fails a tracked check",
-        Shortage::OtherFile => "the next node has another configuration file",
-        Shortage::NoMajority => "no node would get a majority",
+        Shortage::OnlyWorseNodes => {
+            "the VIP would move to a node that has a fault or fails a tracked check"
+        }
+        Shortage::OtherFile => "the VIP would move to a node that has another configuration file",
+        Shortage::NoMajority => "no node would get a majority, which it needs to hold the VIP",
     }
 }
 
@@ -208,8 +216,12 @@ pub(super) fn describe_interface(interface: &str, fault: InterfaceFault) -> (Str
             format!("an IPv6 address needs `sysctl {ipv6}=0`; the log has other reasons"),
         ),
         InterfaceFault::Partial => (
-            format!("its interface `{interface}` can have only some of the addresses"),
-            format!("IPv6 needs `sysctl {ipv6}=0`, and each IP version an address of the node"),
+            format!(
+                "its interface `{interface}` can have only some of the addresses, because IPv4 or IPv6 doesn't work there"
+            ),
+            format!(
+                "IPv6 needs `sysctl {ipv6}=0`, and the node needs an address of its own for each IP version of the VIP"
+            ),
         ),
     }
 }
