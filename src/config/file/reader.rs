@@ -276,6 +276,10 @@ impl Reader<'_, '_> {
             _ => None,
         };
         let hint = match (did_you_mean(key.get_ref(), known()), only_table) {
+            // HAProxy's keyword. The only `mode` of this file is that of VRRP.
+            _ if option == "service.mode" => {
+                "delete the line: a service always works like HAProxy's `mode tcp`, which also carries HTTP; `check = { type = \"http\" }` checks the backends by HTTP".into()
+            }
             (Some(meant), _) => format!("did you mean `{meant}`?"),
             (None, Some("")) => {
                 "it belongs at the beginning of the file, before the first table".into()
