@@ -1,13 +1,13 @@
 //! Warnings about configurations that are valid but probably not intended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use chinthe_core::{Candidacy, Tracked, Weight};
 
 use super::lookups::enabled_services;
 use crate::errors::{Findings, did_you_mean, shown};
 use crate::file::Section;
-use crate::model::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Track, Transport, Vip};
+use crate::model::{ADDRESS_OWNER, CheckKind, Config, Endpoint, Service, Track, Transport, Vip};
 use crate::options as key;
 
 /// Weights are only checked up to these numbers of tracked entries and nodes, because the check
@@ -41,6 +41,7 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
             );
             findings.lint(&section.span, message, "add a `[[service.backend]]`");
         }
+        lint_repeated_backends(service, section, findings);
         if service.forward != section.get(key::SERVICE_FORWARD) {
             let message = format!(
                 "the proxy serves UDP service {}: `forward = \"kernel\"` is for TCP",
@@ -132,6 +133,29 @@ pub(super) fn lint(file: &Section, config: &Config, findings: &mut Findings<'_>)
                 message,
                 "check the program on this node, for example at 127.0.0.1",
             );
+        }
+    }
+}
+
+/// A copied table with a new name and the old address looks like a second server. Another health
+/// check or address family shows that the repetition is intended.
+fn lint_repeated_backends(service: &Service, section: &Section, findings: &mut Findings<'_>) {
+    let mut first_by_address = BTreeMap::new();
+    let tables = section.sections(key::SERVICE_BACKEND);
+    for (backend, table) in service.backends.iter().zip(tables) {
+        let address = &backend.address;
+        let first = *first_by_address
+            .entry(address.to_string())
+            .or_insert(backend);
+        if first.id != backend.id && first.family == backend.family && first.check == backend.check
+        {
+            let message = format!(
+                "backends {} and {} have the same address, {address}",
+                shown(&first.name),
+                shown(&backend.name)
+            );
+            let hint = "correct one of the addresses; to give a server more connections, raise its `weight`";
+            findings.lint(&table.span_of(key::SERVICE_BACKEND_ADDRESS), message, hint);
         }
     }
 }
