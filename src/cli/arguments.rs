@@ -130,7 +130,7 @@ Examples:
     Events(EventsArguments),
     /// Send no new connections to a backend, or move all VIPs away from a node
     #[command(after_help = "\
-A backend: open connections and health checks continue.
+A backend: open connections and health checks continue. `--wait` counts the connections of all nodes, and has no time limit.
 A node: other nodes take over its VIPs, and the command returns when they have. It prints how many connections \
 continue on the drained node: those of services and at `local_ports`, for `drain_timeout` at most. The node holds no VIP, but continues to check the backends and to vote.
 
@@ -139,6 +139,7 @@ Exit status: 0 done, 1 refused, or a VIP has not moved; then the node stays drai
 
 Examples:
   chinthe drain myweb/web1 --for 30m
+  chinthe drain myweb/web1 --wait
   chinthe drain --node ha1 --wait")]
     Drain(DrainArguments),
     /// Like drain, and stop the health checks of the backend
@@ -503,8 +504,8 @@ pub(super) struct StateArguments {
 pub(super) struct DrainArguments {
     #[command(flatten)]
     pub(super) state: StateArguments,
-    /// Return only when the node's open connections have ended
-    #[arg(long, conflicts_with = "backend")]
+    /// Return only when the open connections of the backend or the node have ended
+    #[arg(long)]
     pub(super) wait: bool,
     /// Also if a VIP would not be served without the node
     #[arg(long, conflicts_with = "backend")]

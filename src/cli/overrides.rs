@@ -8,12 +8,12 @@ use super::arguments::{
     WeightArguments,
 };
 use super::output::{print, print_error};
-use super::vip_move::{Goal, report_connections};
+use super::vip_move::{ANSWER_TIMEOUT, Goal, report_connections};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::{AdminState, OverrideTarget};
 use chinthe_report::admin::{
-    self, OverrideEntry, OverrideRequest, OverrideSetting, parse_backend, parse_node,
-    parse_override_duration, parse_vip, target_text,
+    self, OverrideEntry, OverrideRequest, OverrideSetting, ServerAddress, parse_backend,
+    parse_node, parse_override_duration, parse_vip, target_text,
 };
 use chinthe_report::status::{Backend, Status, Verdict};
 
@@ -22,6 +22,9 @@ const MOVE_DURATION: &str = "10m";
 /// How long `ready --wait` waits for a backend, and how often it asks.
 const RISE_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// After this time, the status counts each connection that began before a drain. The override
+/// reaches the other nodes within about a second, and their counts are about two seconds old.
+const COUNT_DELAY: Duration = Duration::from_secs(4);
 
 /// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
 pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
@@ -29,10 +32,11 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
     let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
     let Some(node) = &arguments.state.node else {
         let (_, status) = admin::fetch_status(&target)?;
-        warn_of_last_backend(
-            &status,
-            arguments.state.backend.as_deref().unwrap_or_default(),
-        );
+        let name = arguments.state.backend.as_deref().unwrap_or_default();
+        warn_of_last_backend(&status, name);
+        if arguments.wait {
+            wait_until_unused(&target, name)?;
+        }
         return Ok(());
     };
     report_connections(&target, node, arguments.wait)?;
@@ -48,6 +52,50 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
         ));
     }
     Ok(())
+}
+
+/// Returns when no node has a connection to the drained backends `SERVICE/BACKEND`.
+fn wait_until_unused(target: &ServerAddress, name: &str) -> Result<(), ErrorReport> {
+    let began = Instant::now();
+    let mut answered_at = began;
+    let mut has_printed = false;
+    loop {
+        std::thread::park_timeout(POLL_INTERVAL);
+        let status = match admin::fetch_status(target) {
+            Ok((_, status)) => status,
+            Err(error) if answered_at.elapsed() >= ANSWER_TIMEOUT => return Err(error.into()),
+            // A node can be without an answer for a moment, for example during an upgrade.
+            Err(_) => continue,
+        };
+        answered_at = Instant::now();
+        let is_current = began.elapsed() >= COUNT_DELAY + Duration::from_millis(status.age_ms);
+        let is_ready = |backend: &Backend| backend.admin == AdminState::Ready;
+        if is_current && named_backends(&status, name).any(is_ready) {
+            let message = format!("`{name}` is no longer drained");
+            let hint = "the time of `--for` has passed, or an operator has run `chinthe ready`";
+            return Err(Failure::new(message, hint).into());
+        }
+        let counts = named_backends(&status, name).map(Backend::cluster_connections);
+        let count = counts.fold(0, u64::saturating_add);
+        if is_current && count == 0 {
+            return print(&format!("open connections to {name}: 0\n"));
+        }
+        if count > 0 && !has_printed {
+            print(&format!("open connections to {name}: {count}\n"))?;
+            has_printed = true;
+        }
+    }
+}
+
+/// The backends that `SERVICE/BACKEND` or `*/BACKEND` names.
+fn named_backends<'a>(status: &'a Status, name: &'a str) -> impl Iterator<Item = &'a Backend> {
+    let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
+    status
+        .services
+        .iter()
+        .filter(move |service| [&*service.name, "*"].contains(&service_name))
+        .flat_map(|service| &service.backends)
+        .filter(move |backend| backend.name == backend_name)
 }
 
 /// Warns of each service that has no usable backend besides the drained `SERVICE/BACKEND`.
@@ -92,7 +140,6 @@ pub(super) fn ready(arguments: &ReadyArguments) -> Result<(), ErrorReport> {
 /// Whether the backends `SERVICE/BACKEND` are up for all nodes that get clients. A replica counts as
 /// up when it replies with its role.
 fn is_up(status: &Status, name: &str, waited: Duration) -> bool {
-    let (service_name, backend_name) = name.split_once('/').unwrap_or_default();
     let gets_clients = |node: &str| status.vips.iter().any(|vip| vip.share_of(node) > 0.0);
     let passes = |backend: &Backend| {
         let mut views = backend
@@ -107,14 +154,7 @@ fn is_up(status: &Status, name: &str, waited: Duration) -> bool {
         let is_up = has_result && !is_falling && views.all(|(_, view)| *view == Verdict::Up);
         is_checked && (is_up || backend.has_other_role)
     };
-    let services = status
-        .services
-        .iter()
-        .filter(|service| [&*service.name, "*"].contains(&service_name));
-    services
-        .flat_map(|service| &service.backends)
-        .filter(|backend| backend.name == backend_name)
-        .all(passes)
+    named_backends(status, name).all(passes)
 }
 
 fn set_state(

@@ -14,7 +14,7 @@ use chinthe_report::status::{Candidate, Status, Vip};
 /// interval is 40 s.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The limit if the node does not answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A move that looks blocked can become possible within this time, because an earlier command is still on its way to the
 /// nodes.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(3);

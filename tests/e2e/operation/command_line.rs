@@ -3,13 +3,14 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use chinthe_lab::Sandbox;
+use chinthe_lab::{Sandbox, TARGET};
 use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
-use crate::support::cluster::{self, CHINTHE, DEFAULT_CONFIG};
+use crate::support::cluster::{self, CHINTHE, DEFAULT_CONFIG, WAIT_TIMEOUT};
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::{Program, WELL_OR_DEGRADED};
@@ -17,6 +18,7 @@ use crate::support::program::{Program, WELL_OR_DEGRADED};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(only_a_terminal_gets_colour_and_lines_of_its_width).long(),
     test_fn!(watch_outlives_a_restart_and_since_omits_older_events).long(),
+    test_fn!(the_drain_of_a_backend_waits_for_the_connections_of_another_node).long(),
     test_fn!(each_command_has_completions_a_manual_page_and_help_in_80_columns),
     test_fn!(the_schema_accepts_the_examples_and_finds_mistakes),
     test_fn!(outside the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits)
@@ -97,6 +99,39 @@ fn watch_outlives_a_restart_and_since_omits_older_events(sandbox: Sandbox) -> Ou
         later.contains(" vip.") && !later.contains("node.started"),
         "{later}"
     );
+    Ok(())
+}
+
+fn the_drain_of_a_backend_waits_for_the_connections_of_another_node(sandbox: Sandbox) -> Outcome {
+    let lab = cluster::default_cluster(sandbox).start()?;
+    let ha1 = lab.node("ha1")?;
+    let ha2 = lab.node("ha2")?;
+    lab.wait_for("ha1 to hold the VIP", WAIT_TIMEOUT, || {
+        cluster::has_vip(ha1.machine()) && cluster::is_ready(ha2)
+    })?;
+    ha1.command().args(["drain", "myweb/web2"]).succeed()?;
+    let mut client = TcpStream::connect(TARGET)?;
+    client.write_all(b"GET")?;
+
+    // The connection outlasts the first drain. ha2 has not received its count yet.
+    let drain = ["drain", "myweb/web1", "--wait"];
+    let printed = ha2
+        .command()
+        .args(drain)
+        .args(["--for", "5s"])
+        .exit_with(&[1])?;
+    assert!(printed.contains("is no longer drained"), "{printed}");
+
+    let mut second = ha2.command().args(drain).stdout(Stdio::piped()).spawn()?;
+    let output = BufReader::new(second.stdout.take().ok_or("no pipe")?);
+    let mut lines = output.lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.starts_with("open connections") && !line.ends_with(": 0")));
+    drop(client);
+    assert_eq!(
+        lines.last().as_deref(),
+        Some("open connections to myweb/web1: 0")
+    );
+    assert!(second.wait()?.success());
     Ok(())
 }
 
