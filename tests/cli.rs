@@ -305,6 +305,7 @@ fn a_missing_admin_socket_is_an_error_with_a_hint() {
 fn a_missing_file_is_an_error_with_a_hint() {
     for (arguments, expected) in [
         (["check", "/nonexistent/chinthe.toml"].as_slice(), 1),
+        (&["check", "--config", "/nonexistent/chinthe.toml"], 1),
         (
             &["import", "--keepalived", "/nonexistent/keepalived.conf"],
             2,

@@ -67,6 +67,9 @@ Examples:
         /// Configuration file
         #[arg(value_name = "FILE", default_value = CONFIG_FILE)]
         file: PathBuf,
+        /// The same as FILE, in the form that the other commands use
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        config: Option<PathBuf>,
     },
     /// Compare this host and the cluster with the configuration, before the first start or later
     #[command(after_help = "\
@@ -120,6 +123,7 @@ Examples:
 The holder comes first, then the candidates in the order in which they would take over.
 
 Examples:
+  chinthe explain
   chinthe explain vi_1")]
     Explain(ExplainArguments),
     /// Show the latest events of a node
@@ -438,9 +442,9 @@ pub(super) struct ConnectionsArguments {
 
 #[derive(Debug, Args)]
 pub(super) struct ExplainArguments {
-    /// Name of the VIP
+    /// Name of the VIP; all VIPs without it
     #[arg(value_name = "VIP")]
-    pub(super) vip: String,
+    pub(super) vip: Option<String>,
     #[command(flatten)]
     pub(super) target: TargetArguments,
 }

@@ -1,4 +1,4 @@
-//! `chinthe explain VIP`: why each node holds the VIP or doesn't.
+//! `chinthe explain [VIP]`: why each node holds a VIP or doesn't.
 
 use super::admin_target;
 use super::arguments::ExplainArguments;
@@ -6,13 +6,22 @@ use super::output::print_report;
 use super::terminal::Screen;
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::fetch_status;
-use chinthe_report::status::explanation;
+use chinthe_report::status::{Status, Vip, explanation};
 
 pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
-    let width = Screen::of(&std::io::stdout()).width;
-    let name = &arguments.vip;
     let (_, status) = fetch_status(&target)?;
+    let Some(name) = &arguments.vip else {
+        if status.vips.is_empty() {
+            return print_report(&format!("`{}` has no VIP\n", status.node));
+        }
+        let texts: Vec<String> = status
+            .vips
+            .iter()
+            .map(|vip| describe(vip, &status))
+            .collect();
+        return print_report(&texts.join("\n"));
+    };
     let Some(vip) = status.vips.iter().find(|vip| vip.name == *name) else {
         let names: Vec<String> = status
             .vips
@@ -25,10 +34,16 @@ pub(super) fn run(arguments: &ExplainArguments) -> Result<(), ErrorReport> {
         };
         return Err(Failure::new(format!("there is no VIP `{name}`"), hint).into());
     };
+    print_report(&describe(vip, &status))
+}
+
+fn describe(vip: &Vip, status: &Status) -> String {
+    let width = Screen::of(&std::io::stdout()).width;
+    let name = &vip.name;
     let holder = vip
         .holder
         .as_ref()
         .map_or("no node".to_owned(), |holder| format!("`{holder}`"));
     let table = explanation::render(vip, &status.members, width);
-    print_report(&format!("{holder} holds `{name}` now\n\n{table}"))
+    format!("{holder} holds `{name}` now\n\n{table}")
 }

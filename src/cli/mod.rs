@@ -89,7 +89,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Run(arguments) => return Ok(launcher::main(arguments.host.config)),
         Command::Daemon(arguments) => return Ok(run_daemon(arguments)),
         Command::Init(arguments) => init::run(&arguments)?,
-        Command::Check { file } => check::run(&file)?,
+        Command::Check { file, config } => check::run(&config.unwrap_or(file))?,
         Command::Doctor(arguments) => return doctor::run(&arguments),
         Command::Import(arguments) => return Ok(import::run(&arguments)),
         Command::Apply(arguments) => apply::run(&arguments)?,

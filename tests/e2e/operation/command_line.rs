@@ -49,7 +49,12 @@ fn only_a_terminal_gets_colour_and_lines_of_its_width(sandbox: Sandbox) -> Outco
             .env("NO_COLOR", no_colour)
             .exit_with(statuses(arguments))
     };
-    for arguments in ["status", "explain vi_1", "status --socket /nonexistent"] {
+    for arguments in [
+        "status",
+        "explain vi_1",
+        "explain",
+        "status --socket /nonexistent",
+    ] {
         let text = on_terminal(arguments, "1")?;
         assert!(
             text.lines().count() > 2 && fits(&text) && !text.contains('\x1b'),
