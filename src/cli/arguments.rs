@@ -457,7 +457,7 @@ pub(super) struct EventsArguments {
     /// Only events of the last `30m` or `1h`, or from a time such as `2026-11-22T10:00:00Z`
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub(super) since: Option<jiff::Timestamp>,
-    /// Print each event as a JSON object
+    /// Print each event as a JSON object, with all its fields
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]

@@ -55,7 +55,7 @@ fn follow(target: &ServerAddress, arguments: &EventsArguments) -> Result<(), Err
     }
 }
 
-/// An event as JSON or as in the log. `None` if it is too old, or if this version can't read its
+/// An event as JSON or as a sentence. `None` if it is too old, or if this version can't read its
 /// format.
 fn line(event: &StoredEvent, arguments: &EventsArguments) -> Option<String> {
     let record = Record::read(event.fields.clone());
@@ -70,5 +70,5 @@ fn line(event: &StoredEvent, arguments: &EventsArguments) -> Option<String> {
         let json = serde_json::to_string(event).expect("text and numbers can be written as JSON");
         return Some(json + "\n");
     }
-    Some(record?.line(Screen::of(&std::io::stdout()).has_colour) + "\n")
+    Some(record?.short_line(Screen::of(&std::io::stdout()).has_colour) + "\n")
 }

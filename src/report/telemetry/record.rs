@@ -101,10 +101,7 @@ impl Record {
     /// message, then `name=value` for each field. Strings are in quotes.
     pub(super) fn summary(&self) -> String {
         let (Text::Event(text) | Text::Message(text)) = &self.text;
-        let event = VOCABULARY
-            .iter()
-            .find(|known| matches!(&self.text, Text::Event(name) if name == known.name));
-        let sentence = event.map(|event| event.sentence(&self.fields).replace('`', "") + " ");
+        let sentence = self.sentence().map(|sentence| sentence + " ");
         let mut summary = sentence.unwrap_or_default() + text;
         for (name, value) in &self.fields {
             write!(summary, " {name}={value}").expect("a String accepts all text");
@@ -114,10 +111,31 @@ impl Record {
         summary.replace(char::is_control, "?")
     }
 
-    /// The record as one line of text.
+    /// The event's sentence. `None` for a message, and for an event of another version.
+    fn sentence(&self) -> Option<String> {
+        let event = VOCABULARY
+            .iter()
+            .find(|known| matches!(&self.text, Text::Event(name) if name == known.name))?;
+        Some(event.sentence(&self.fields).replace('`', ""))
+    }
+
+    /// The record as one line of the log, with all fields.
     pub fn line(&self, colour: bool) -> String {
+        self.with_time_and_level(&self.summary(), colour)
+    }
+
+    /// The record as one line of `chinthe events`: the event's name and its sentence. Only a record
+    /// without a sentence has its fields.
+    pub fn short_line(&self, colour: bool) -> String {
+        let (Text::Event(name), Some(sentence)) = (&self.text, self.sentence()) else {
+            return self.line(colour);
+        };
+        let sentence = sentence.replace(char::is_control, "?");
+        self.with_time_and_level(&format!("{name:17} {sentence}"), colour)
+    }
+
+    fn with_time_and_level(&self, summary: &str, colour: bool) -> String {
         let level = self.level;
-        let summary = self.summary();
         if !colour {
             return format!("{:.6} {level:>5} {summary}", self.at);
         }
@@ -204,6 +222,19 @@ mod tests {
             "2026-11-22T17:38:12.500000Z  INFO ha?2??\" (192.0.2.2) has joined. \
              member.joined member=\"ha\\u001b2\\n?\\\"\" address=\"192.0.2.2\" more=3 late_ms=0.25"
         );
+    }
+
+    #[test]
+    fn a_short_line_has_fields_only_if_the_event_is_unknown() {
+        assert_eq!(
+            record().short_line(false),
+            "2026-11-22T17:38:12.500000Z  INFO member.joined     ha?2??\" (192.0.2.2) has joined."
+        );
+        let unknown = Record {
+            text: Text::Event("member.renamed".into()),
+            ..record()
+        };
+        assert!(unknown.short_line(false).ends_with(" more=3 late_ms=0.25"));
     }
 
     #[test]

@@ -179,19 +179,26 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
             }
         }
     };
-    hear(" node.started node=\"ha2\"")?;
+    hear(" node.started ")?;
     cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    let line = hear(" vip.acquired vip=\"vi_1\"")?;
-    assert!(
-        ha2.log_text().lines().any(|logged| logged == line),
-        "the log has the same line: {line}"
+    let line = hear(" vip.acquired ")?;
+    let (time_and_level, sentence) = line.split_once(" vip.acquired ").ok_or("no name")?;
+    let start = format!(
+        "{time_and_level} {} vip.acquired vip=\"vi_1\"",
+        sentence.trim()
     );
-    hear(" failover.complete vip=\"vi_1\"")?;
+    assert!(
+        ha2.log_text()
+            .lines()
+            .any(|logged| logged.starts_with(&start)),
+        "the log has the same event: {line}"
+    );
+    hear(" failover.complete ")?;
     ha2.terminate()?;
     ha2.wait_exit(WAIT_TIMEOUT)?;
     ha2.start()?;
-    hear(" node.started node=\"ha2\"")?;
-    hear(" vip.acquired vip=\"vi_1\"")?;
+    hear(" node.started ")?;
+    hear(" vip.acquired ")?;
     follow.kill()?;
     follow.wait()?;
 
@@ -199,7 +206,7 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
         ha2.command()
             .arg("events")
             .succeed()?
-            .contains(" vip.acquired vip=\"vi_1\"")
+            .contains(" vip.acquired ")
     );
     Ok(())
 }

@@ -164,7 +164,7 @@ fn a_node_with_another_secret_is_named_on_both_sides(sandbox: Sandbox) -> Outcom
     assert!(
         events
             .lines()
-            .any(|line| line.contains("peer.refused") && line.contains("from=")),
+            .any(|line| line.contains("peer.refused") && line.contains("from 192.168.56.22")),
         "{events}"
     );
     await_problem(
