@@ -8,21 +8,29 @@ use crate::doctor::{self, Finding, Level};
 use chinthe_config::{self as config, ErrorReport};
 
 pub(super) fn run(arguments: &HostArguments) -> Result<ExitCode, ErrorReport> {
-    Ok(if report(arguments)? {
+    Ok(if report(arguments, Vec::new())? {
         ExitCode::from(FAILED)
     } else {
         ExitCode::SUCCESS
     })
 }
 
-/// Prints the findings, and returns whether one is an error.
-pub(super) fn report(arguments: &HostArguments) -> Result<bool, ErrorReport> {
+/// Prints the findings, and returns whether one is an error. The `later_nodes` needn't run yet.
+pub(super) fn report(
+    arguments: &HostArguments,
+    later_nodes: Vec<String>,
+) -> Result<bool, ErrorReport> {
     let (config, lints) = config::load(&arguments.config)?;
     print_error(&config::warnings(
         &arguments.config.display().to_string(),
         &lints,
     ));
-    let findings = doctor::examine(&arguments.config, config, arguments.node.as_deref())?;
+    let findings = doctor::examine(
+        &arguments.config,
+        config,
+        arguments.node.as_deref(),
+        later_nodes,
+    )?;
     let report: String = findings
         .iter()
         .map(|finding| format!("{finding}\n"))

@@ -85,12 +85,14 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
         config: file.clone(),
         node: None,
     };
-    let has_error = super::doctor::report(&host)?;
+    let names = arguments.node.iter().map(|(name, _)| name.clone());
+    let later_nodes = names.skip_while(|name| *name != node).skip(1).collect();
+    let has_error = super::doctor::report(&host, later_nodes)?;
     if node == *first && arguments.node.len() > 1 {
         let words = std::env::args().skip(1).collect::<Vec<_>>().join(" ");
         let secret_file = secret_file.display();
         print_report(&format!(
-            "\nThe other nodes don't answer until they run. On each of them, run:\n  sudo chinthe {words}\n\
+            "\nOn each of the other nodes, run:\n  sudo chinthe {words}\n\
              It asks for the secret. This command shows it here:\n  sudo cat {secret_file}\n"
         ))?;
     }
@@ -100,7 +102,7 @@ pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
 /// What the operator has to do until this node runs.
 fn last_steps(has_error: bool, secret_file: &Path) -> String {
     let repair = if has_error {
-        "Repair the errors above; `sudo chinthe doctor` checks again.\nAn error about another node is normal until that node runs."
+        "Repair the errors above; `sudo chinthe doctor` checks again."
     } else {
         "Run the firewall commands above, if there are any."
     };

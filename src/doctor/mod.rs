@@ -199,6 +199,8 @@ struct Case {
     daemon_hangs: bool,
     interfaces: Vec<Interface>,
     peers: Vec<Peer>,
+    /// The names of the nodes that the operator sets up after this one.
+    later_nodes: Vec<String>,
     ruleset: OnceLock<Ruleset>,
 }
 
@@ -239,6 +241,7 @@ impl Case {
             daemon_hangs,
             interfaces: config::interfaces::list(),
             peers: Vec::new(),
+            later_nodes: Vec::new(),
             ruleset: OnceLock::new(),
             config,
             identity,
@@ -292,13 +295,15 @@ impl Case {
 }
 
 /// Runs all checks for the node with this name, or for the one that the host determines. Takes up
-/// to 5 s, or 15 s with slow health checks.
+/// to 5 s, or 15 s with slow health checks. It is no error if one of the `later_nodes` doesn't answer.
 pub(crate) fn examine(
     file: &Path,
     config: Config,
     node: Option<&str>,
+    later_nodes: Vec<String>,
 ) -> Result<Vec<Finding>, Failure> {
     let mut case = Case::new(file, config, node)?;
+    case.later_nodes = later_nodes;
     let refusal = trial::check_host(
         &mut case.config.clone(),
         &case.identity,

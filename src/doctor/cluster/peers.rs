@@ -227,6 +227,10 @@ impl Peer {
                     "{node}: its datagrams arrive here, but it doesn't answer: {address}/udp is blocked in that direction"
                 ),
             ),
+            (false, false) if case.later_nodes.contains(name) => Finding::note(
+                format!("{node}: doesn't answer, which is normal until chinthe runs there"),
+                "",
+            ),
             (false, false)
                 if self.is_closed
                     || case

@@ -51,7 +51,15 @@ fn the_same_command_on_each_node_gives_a_cluster_with_one_secret(sandbox: Sandbo
     let ha1 = lab.node("ha1")?;
     let ha2 = lab.node("ha2")?;
     let [config, secret] = files(ha1);
+    let nft = |rules: &str| ha2.machine().command("nft").arg(rules).succeed();
+    nft("table inet fresh { chain input { type filter hook input priority 0; policy drop; }; }")?;
     let printed = init(ha1, ARGUMENTS).succeed()?;
+    nft("delete table inet fresh")?;
+    let about_ha2 = printed.lines().find(|line| line.contains("node `ha2`"));
+    assert!(
+        about_ha2.is_some_and(|line| line.starts_with("note ")),
+        "{printed}"
+    );
     assert!(
         printed.contains("192.168.56.69 is in the network of `eth1`"),
         "{printed}"
