@@ -376,6 +376,16 @@ impl Node {
         self.start()
     }
 
+    /// Stops the daemon in an orderly way, and switches the machine off and on.
+    pub(crate) fn reboot(&self) -> Result<(), LabError> {
+        if self.terminate().is_ok() {
+            // As with systemd, a daemon that doesn't stop in time is killed.
+            let _ = self.wait_exit(STOP_TIMEOUT);
+        }
+        self.power_off()?;
+        self.power_on()
+    }
+
     /// The path of the daemon's log.
     pub fn log(&self) -> &Path {
         &self.log.path

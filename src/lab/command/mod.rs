@@ -1,18 +1,18 @@
 //! `chinthe lab`: runs a cluster with interactive commands or a script.
 
 pub(super) mod demo;
+mod interactive;
 pub(super) mod runner;
 pub(super) mod script;
+mod terminal;
 
 use std::fs;
-use std::io::{self, BufRead};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_core::Tracked;
@@ -23,19 +23,11 @@ use crate::cluster::sandbox::{Sandbox, enter};
 use crate::cluster::settings;
 use crate::cluster::{ConfigSource, Lab};
 use crate::error::{LabError, MOST_NODES};
-use crate::network::arp_monitor::ArpMonitor;
 use crate::system::logs::show_logs;
 use crate::system::port_forward;
-use crate::system::wait::found_within;
 
 /// The default port on 127.0.0.1.
 const USUAL_PORT: u16 = 8080;
-
-/// The time limit for the start of the cluster.
-const START_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// The longest single wait for a change of the holder.
-const WATCH: Duration = Duration::from_secs(3600);
 
 /// The options of `chinthe lab`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,6 +53,9 @@ pub fn run(options: &Options) -> ExitCode {
         Ok(prepared) => prepared,
         Err(report) => return fail(&report),
     };
+    // A signal can end the lab while its prompt has the terminal in raw mode. Only the outer process
+    // returns from `enter`, and restores the terminal then.
+    let _settings = options.script.is_none().then(terminal::SavedSettings::read);
     enter(|sandbox| match run_inside(sandbox, options, prepared) {
         Ok(()) => 0,
         Err(e) => {
@@ -243,8 +238,8 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         Ok(())
     } else {
         let page = serve_page(&runner, page).map_err(not_forwarded)?;
-        print_overview(&runner.lab, target, url.as_deref(), page);
-        run_commands(&mut runner)
+        interactive::print_overview(target, url.as_deref(), page);
+        interactive::run_commands(&mut runner)
     }
 }
 
@@ -270,117 +265,6 @@ fn serve_page(runner: &Runner, listener: TcpListener) -> io::Result<SocketAddr> 
             .collect()
     })?;
     Ok(address)
-}
-
-/// Runs `chinthe status` on the named node, by default on the VIP's holder, else on a node that
-/// runs.
-fn print_status(runner: &Runner, name: Option<&str>) -> Result<(), LabError> {
-    let node = match name.filter(|name| *name != "holder") {
-        Some(name) => runner.lab.node(name)?,
-        None => runner.node_for_commands()?,
-    };
-    let status = node
-        .command()
-        .args(["status", "--config"])
-        .arg(node.config())
-        .status();
-    // The command explains its own errors, but not a crash.
-    let status = status.and_then(|status| match status.code() {
-        Some(0 | 1 | 3) => Ok(()),
-        Some(_) | None => Err(io::Error::other(status.to_string())),
-    });
-    status.map_err(LabError::system("run `chinthe status`"))
-}
-
-/// Prints the machines and the available commands.
-fn print_overview(lab: &Lab, target: SocketAddr, url: Option<&str>, page: SocketAddr) {
-    println!("A cluster on one switch, 192.168.56.0/24:");
-    for machine in lab.machines() {
-        println!("  {:8} {}", machine.name(), machine.address());
-    }
-    println!("Its VIP is {target}.");
-    println!("Its status page is http://{page}/");
-    if let Some(url) = url {
-        println!("\nTry:\n  curl {url}");
-    }
-    println!("\nCommands, one per line, for example `kill holder`:");
-    print!("{}", script::HELP);
-    let ways = lab.how_to_enter();
-    if !ways.is_empty() {
-        println!("\nEnter a machine from another terminal:");
-        for (name, way) in ways {
-            println!("  {name:8} {way}");
-        }
-    }
-    println!(
-        "\nThe daemons' logs, on every machine: {}/ha1.log and so on.\n",
-        lab.logs().display()
-    );
-}
-
-/// Runs commands from standard input and reports each change of the VIP's holder.
-fn run_commands(runner: &mut Runner) -> Result<(), LabError> {
-    let monitor = Arc::clone(&runner.monitor);
-    if let Some(holder) = found_within(START_TIMEOUT, || monitor.holder()) {
-        println!("{holder} holds the VIP.");
-    } else {
-        // The lab continues, so that the cause can be examined.
-        println!("No node holds the VIP after {START_TIMEOUT:?}. The logs:");
-        let _ = show_logs(&mut io::stdout());
-    }
-    let quiet = Arc::new(AtomicBool::new(false));
-    let watch = watch(monitor, Arc::clone(&quiet))?;
-    for line in io::stdin().lock().lines().map_while(Result::ok) {
-        match script::parse_line(&line) {
-            Ok(Some(action)) => {
-                // The runner itself reports the effects of the action.
-                quiet.store(true, Ordering::Relaxed);
-                let outcome = runner.run(&action);
-                quiet.store(false, Ordering::Relaxed);
-                if let Err(e) = outcome {
-                    println!("{e}");
-                }
-            }
-            Ok(None) => {}
-            Err(problem) => match line.split_whitespace().collect::<Vec<_>>()[..] {
-                ["help"] => print!("{}", script::HELP),
-                ["quit" | "exit"] => return Ok(()),
-                ["status", ref name @ ..] if name.len() <= 1 => {
-                    print_status(runner, name.first().copied()).unwrap_or_else(|e| println!("{e}"));
-                }
-                _ => println!("{problem}; `help` lists the commands"),
-            },
-        }
-    }
-    // After the end of the input the lab runs until a signal ends it.
-    let _ = watch.join();
-    Ok(())
-}
-
-/// Starts a thread that reports each change of the VIP's holder, except while `quiet` is set.
-fn watch(monitor: Arc<ArpMonitor>, quiet: Arc<AtomicBool>) -> Result<JoinHandle<()>, LabError> {
-    let mut last = monitor.holder();
-    let watch = move || {
-        loop {
-            // During a takeover there may be no holder for a moment; only the next one is reported.
-            let next = || {
-                monitor
-                    .holder()
-                    .filter(|holder| Some(holder) != last.as_ref())
-            };
-            let Some(holder) = found_within(WATCH, next) else {
-                continue;
-            };
-            if !quiet.load(Ordering::Relaxed) {
-                println!("{holder} holds the VIP.");
-            }
-            last = Some(holder);
-        }
-    };
-    thread::Builder::new()
-        .name("lab-watch".into())
-        .spawn(watch)
-        .map_err(LabError::system("start a thread"))
 }
 
 #[cfg(test)]

@@ -126,6 +126,11 @@ impl Runner {
             .iter()
             .map(|word| self.resolve(word))
             .collect::<Result<Vec<_>, _>>()?;
+        // `victim` has to be the node, also after `drain --node ha1`.
+        if matches!(&words[..], [option, name, ..] if option == "--node" && self.lab.node(name).is_ok())
+        {
+            words.remove(0);
+        }
         let first = words.first().cloned().unwrap_or_default();
         let is_node = self.lab.node(&first).is_ok();
         if verb == "move" && (is_node || first == "--home") {
@@ -456,6 +461,7 @@ fn apply(lab: &Lab, act: Act, machine: &str) -> Result<(), LabError> {
         Act::Thaw => lab.node(machine)?.cont(),
         Act::PowerOff => lab.node(machine)?.power_off(),
         Act::PowerOn => lab.node(machine)?.power_on(),
+        Act::Reboot => lab.node(machine)?.reboot(),
         Act::Unplug => lab.machine(machine)?.unplug(),
         Act::Plug => lab.machine(machine)?.plug(),
         Act::Stop => lab.web(machine)?.stop(),

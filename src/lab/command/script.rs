@@ -69,6 +69,7 @@ pub(crate) const HELP: &str = "\
   killall NODE    also of its guard           term NODE     SIGTERM: stop it
   freeze NODE     SIGSTOP for both            thaw NODE     SIGCONT for both
   poweroff NODE   switch the machine off      poweron NODE  switch it on
+  reboot NODE     shut the machine down in an orderly way, and start it again
   unplug MACHINE  pull its network cable      plug MACHINE  plug it in
   stop WEB        stop a web server           start WEB     start it again
   cut FROM TO     drop packets in between     heal FROM TO  end this
@@ -82,9 +83,14 @@ pub(crate) const HELP: &str = "\
 NODE can also be `holder`, the node that holds the VIP, or `victim`, the machine
 of the last action. `drain`, `maint`, `ready` and `move` also take the arguments
 of chinthe's own commands, such as `--for 1m`. Not in scripts:
-  status [NODE]   run `chinthe status`
+  chinthe …       run a command on the holder, such as `chinthe explain`
+  status [NODE]   run `chinthe status` on this node
+  machines        list the machines, their logs, and how to get a shell on them
   quit, exit      end the lab and leave nothing behind, as Ctrl-C does
 ";
+
+/// The commands of chinthe that are also actions, with or without `chinthe` before them.
+pub(crate) const OVERRIDES: [&str; 4] = ["drain", "maint", "ready", "move"];
 
 /// The action of a line. The name of a machine can also be `holder` or `victim`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,6 +126,7 @@ pub(crate) enum Act {
     Thaw,
     PowerOff,
     PowerOn,
+    Reboot,
     Unplug,
     Plug,
     Stop,
@@ -172,23 +179,32 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Line>, Vec<ScriptError>> {
     }
 }
 
+/// The words of a line, without a comment. `sudo` and quotes are left out, so that commands can be
+/// copied from the guide.
+pub(crate) fn words(text: &str) -> Vec<&str> {
+    text.split_whitespace()
+        .skip_while(|word| *word == "sudo")
+        .take_while(|word| !word.starts_with('#'))
+        .map(|word| word.trim_matches(['\'', '"']))
+        .collect()
+}
+
 /// Parses a line. `None` if it is empty or a comment.
 pub(crate) fn parse_line(text: &str) -> Result<Option<Action>, String> {
-    let words: Vec<&str> = text
-        .split_whitespace()
-        .take_while(|word| !word.starts_with('#'))
-        .collect();
-    let Some((&verb, rest)) = words.split_first() else {
-        return Ok(None);
+    let words = words(text);
+    let (verb, rest) = match words[..] {
+        [] => return Ok(None),
+        ["chinthe", verb, ref rest @ ..] if OVERRIDES.contains(&verb) => (verb, rest),
+        [verb, ref rest @ ..] => (verb, rest),
     };
     let action = match (verb, rest) {
         // The whole text: a `#` in it doesn't start a comment.
         ("say", _) => Action::Say(text.trim_start().trim_start_matches("say").trim().into()),
         ("wait", [time]) => Action::Wait(duration(time)?),
-        ("drain" | "maint" | "ready" | "move", []) => {
+        (_, []) if OVERRIDES.contains(&verb) => {
             return Err(format!("`{verb}` needs the name of a machine"));
         }
-        ("drain" | "maint" | "ready" | "move", _) => {
+        _ if OVERRIDES.contains(&verb) => {
             Action::Command(verb.into(), rest.iter().map(ToString::to_string).collect())
         }
         ("connect", [count]) => Action::Connect(connections(count)?),
@@ -230,6 +246,7 @@ impl Act {
             | Self::Terminate
             | Self::Freeze
             | Self::PowerOff
+            | Self::Reboot
             | Self::Unplug => true,
             Self::Thaw | Self::PowerOn | Self::Plug | Self::Stop | Self::Start => false,
         }
@@ -245,6 +262,7 @@ impl Act {
             Self::Thaw => "SIGCONT of daemon and guard on",
             Self::PowerOff => "power off:",
             Self::PowerOn => "power on:",
+            Self::Reboot => "rebooted:",
             Self::Unplug => "cable pulled:",
             Self::Plug => "cable plugged in:",
             Self::Stop => "stopped:",
@@ -324,6 +342,10 @@ mod tests {
             (
                 "move ha2",
                 Action::Command("move".into(), vec!["ha2".into()]),
+            ),
+            (
+                "sudo chinthe drain '*/web1'",
+                Action::Command("drain".into(), vec!["*/web1".into()]),
             ),
             ("connect 50", Action::Connect(50)),
             (

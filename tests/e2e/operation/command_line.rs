@@ -2,11 +2,12 @@
 //! schemas, an HTTP client.
 
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use chinthe_lab::{Sandbox, TARGET};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use toml::de::{DeTable, DeValue};
 
@@ -22,6 +23,8 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(each_command_has_completions_a_manual_page_and_help_in_80_columns),
     test_fn!(the_schema_accepts_the_examples_and_finds_mistakes),
     test_fn!(outside the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits)
+        .long(),
+    test_fn!(outside the_lab_has_a_prompt_with_history_and_restores_the_terminal_after_a_signal)
         .long(),
     test_fn!(outside the_demo_observes_six_steps_and_counts_the_requests),
 ];
@@ -250,6 +253,48 @@ fn the_schema_accepts_the_examples_and_finds_mistakes(sandbox: Sandbox) -> Outco
     Ok(())
 }
 
+fn the_lab_has_a_prompt_with_history_and_restores_the_terminal_after_a_signal() -> Outcome {
+    let line = format!(
+        "stty cols 80; stty -g; sh -c 'echo $$; exec \"$0\" lab --port 0' '{CHINTHE}'; echo; stty -g"
+    );
+    let mut terminal = Command::new("timeout")
+        .args(["40", "script", "-qec", &line, "/dev/null"])
+        .envs([("TERM", "xterm"), ("SHELL", "/bin/sh")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut keys = terminal.stdin.take().ok_or("no pipe")?;
+    let mut screen = BufReader::new(terminal.stdout.take().ok_or("no pipe")?).bytes();
+    let mut read_until = |end: &str| {
+        let mut text = String::new();
+        while !text.ends_with(end) {
+            let byte = screen.next().and_then(Result::ok);
+            text.push(
+                byte.unwrap_or_else(|| panic!("no `{end}` in {text}"))
+                    .into(),
+            );
+        }
+        text
+    };
+    let settings = read_until("\n");
+    let lab = Pid::from_raw(read_until("\n").trim().parse()?).ok_or("no process")?;
+    assert!(read_until("lab> ").lines().count() < 8);
+    let arrow_up = "\x1b[A";
+    for (typed, expected) in [
+        ("chinthe explain", "`vi_1`"),
+        (arrow_up, "`vi_1`"),
+        ("reboot holder", "holds the VIP;"),
+    ] {
+        write!(keys, "{typed}\r")?;
+        read_until(expected);
+        read_until("lab> ");
+    }
+    kill_process(lab, Signal::TERM)?;
+    read_until(&settings);
+    assert!(terminal.wait()?.success());
+    Ok(())
+}
+
 fn the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits() -> Outcome {
     if !is_installed("curl", "curl") {
         return Ok(());
@@ -275,7 +320,7 @@ fn the_lab_shows_page_and_status_also_after_moves_and_a_failover_and_quits() -> 
     };
     for (action, holder) in [
         ("", "ha1"),
-        ("drain holder", "ha2"),
+        ("chinthe drain --node holder", "ha2"),
         ("ready victim", "ha1"),
         ("move ha2 --for 1h", "ha2"),
         ("move --home", "ha1"),
