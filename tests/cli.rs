@@ -414,6 +414,32 @@ fn a_reader_that_closes_the_pipe_is_no_error() {
 }
 
 #[test]
+fn help_and_version_are_spellings_of_the_options() {
+    for (word, option) in [
+        (&["help"][..], &["--help"][..]),
+        (&["help", "drain"], &["drain", "--help"]),
+        (
+            &["help", "secret", "rotate"],
+            &["secret", "rotate", "--help"],
+        ),
+        (&["version"], &["--version"]),
+    ] {
+        assert_eq!(run(word), run(option));
+    }
+}
+
+#[test]
+fn each_public_command_is_in_one_group_of_the_help() {
+    let output = run(&["--help"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    for command in chinthe::cli::definition().get_subcommands() {
+        let name = command.get_name();
+        let rows = text.matches(&format!("\n  {name} ")).count();
+        assert_eq!(rows, usize::from(!command.is_hide_set()), "{name}");
+    }
+}
+
+#[test]
 fn help_does_not_list_internal_commands() {
     let output = run(&["--help"]);
     assert_eq!(exit_status(&output), 0, "{output:?}");

@@ -16,12 +16,7 @@ const CONFIG_FILE: &str = "/etc/chinthe/chinthe.toml";
 
 /// A high-availability load balancer with virtual IPs, in place of keepalived and HAProxy
 #[derive(Debug, Parser)]
-#[command(
-    name = "chinthe",
-    version,
-    disable_help_subcommand = true,
-    max_term_width = 80
-)]
+#[command(name = "chinthe", version, max_term_width = 80)]
 #[command(after_help = "\
 Examples:
   chinthe lab --script demo     # a failover on this machine, without root
@@ -29,7 +24,7 @@ Examples:
   chinthe doctor                # is this host ready?
   chinthe status                # the whole cluster, and what is wrong
   chinthe drain --node ha1      # move all VIPs away from a node
-  chinthe drain --help          # more about one command")]
+  chinthe help drain            # more about one command")]
 pub(super) struct Arguments {
     #[command(subcommand)]
     pub(super) command: Command,
@@ -245,6 +240,7 @@ Examples:
 Examples:
   (umask 077; chinthe secret > new.secret)    # once
   chinthe secret rotate new.secret            # on all nodes, to change to it")]
+    #[command(disable_help_subcommand = true)]
     Secret {
         #[command(subcommand)]
         command: Option<SecretCommand>,
@@ -292,6 +288,9 @@ The unit starts this binary, so install that first. It needs the user `chinthe`.
 Examples:
   chinthe systemd-unit | sudo tee /etc/systemd/system/chinthe.service")]
     SystemdUnit,
+    /// Another spelling of `--version`
+    #[command(hide = true)]
+    Version,
     /// The process that does what `run` is for, without privileges. The launcher starts it.
     #[command(hide = true)]
     Daemon(RunArguments),

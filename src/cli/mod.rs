@@ -11,6 +11,7 @@ mod doctor;
 mod events;
 mod explain;
 mod forget;
+mod help;
 mod import;
 mod init;
 mod output;
@@ -25,7 +26,7 @@ mod vip_move;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 
 use self::arguments::{
     Arguments, Command, HostArguments, LabArguments, RunArguments, SecretCommand,
@@ -49,12 +50,14 @@ pub fn main() -> ExitCode {
     let _ = rustix::thread::set_name(PROCESS_NAME);
     #[cfg(target_env = "gnu")]
     use_built_in_lookups_if_static();
-    run(Arguments::parse().command).unwrap_or_else(|report| fail(FAILED, report))
+    let parsed = Arguments::from_arg_matches(&definition().get_matches());
+    let arguments = parsed.unwrap_or_else(|error| error.exit());
+    run(arguments.command).unwrap_or_else(|report| fail(FAILED, report))
 }
 
 /// The commands with their options and help texts. The tests compare the documentation with them.
 pub fn definition() -> clap::Command {
-    Arguments::command()
+    help::group_commands(Arguments::command())
 }
 
 /// glibc loads the modules that /etc/nsswitch.conf names, and some of them crash in a static
@@ -122,6 +125,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Man { directory } => reference::write_manual(&directory)?,
         Command::Schema => reference::print_schema()?,
         Command::SystemdUnit => reference::print_systemd_unit()?,
+        Command::Version => output::print(&definition().render_version())?,
         Command::Guard => return Ok(guard::main()),
         Command::Forwarder => return Ok(forwarding::main()),
     }

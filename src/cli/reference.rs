@@ -63,7 +63,7 @@ fn write_pages(directory: &Path) -> io::Result<()> {
     let files = directory.join("man5");
     fs::create_dir_all(&commands)?;
     fs::create_dir_all(&files)?;
-    let mut program = Arguments::command();
+    let mut program = Arguments::command().disable_help_subcommand(true);
     program.build();
     write_command_pages(&program, &commands)?;
     fs::write(files.join("chinthe.toml.5"), configuration_page())
