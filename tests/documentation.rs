@@ -277,6 +277,26 @@ fn every_manual_page_has_examples_that_the_parser_accepts() {
 }
 
 #[test]
+fn the_page_of_commands_has_the_help_of_every_command() {
+    let section = |(words, _): (Vec<String>, clap::Command)| {
+        let output = Command::new(env!("CARGO_BIN_EXE_chinthe"))
+            .args(&words[1..])
+            .arg("--help")
+            // Variables can set the width and the colours.
+            .env_clear()
+            .output()
+            .expect("the program starts");
+        assert!(output.status.success(), "{output:?}");
+        let help = String::from_utf8_lossy(&output.stdout);
+        format!("\n## {}\n\n```text\n{help}```\n", words.join(" "))
+    };
+    let sections: String = public_commands().into_iter().map(section).collect();
+    let path = "config/guide/commands.md";
+    let page = fs::read_to_string(path).expect("the page exists");
+    assert_generated(path, &page, "commands", &(sections + "\n"));
+}
+
+#[test]
 fn the_operating_guide_has_the_exit_status_of_every_command() {
     let commands = public_commands()
         .into_iter()
