@@ -237,7 +237,7 @@ fn check_features(case: &Case) -> Vec<Finding> {
 fn check_fence(case: &Case) -> Option<Finding> {
     let vip = case.status.as_ref()?.vips.first()?;
     Some(match vip.fence {
-        Fence::On => Finding::ok("the fence is on"),
+        Fence::On => Finding::ok("the fence is on: if chinthe hangs, the kernel blocks its VIPs"),
         Fence::Off => Finding::warning(
             format!(
                 "the fence is off: {}",

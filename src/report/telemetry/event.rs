@@ -234,10 +234,10 @@ events! {
         => "The guard could not carry out an order: {error}.";
     INFO "fence.up" FenceUp()
         "The fence is on: the kernel blocks the VIPs if the daemon hangs."
-        => "The fence is on.";
+        => "The fence is on: if the daemon hangs, the kernel blocks its VIPs.";
     WARN "fence.missing" FenceMissing(reason: &'a str)
         "The fence is off. If daemon and guard hang together, a VIP ends only with its lease, after a few seconds."
-        => "The fence is off: {reason}.";
+        => "The fence, which blocks the VIPs of a hung node, is off: {reason}.";
     INFO "forwarding.up" ForwardingUp()
         "The kernel forwards the connections of services with `forward = \"kernel\"`."
         => "The kernel forwards connections.";
