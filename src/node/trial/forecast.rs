@@ -8,7 +8,7 @@ use super::baseline::{Baseline, RunningBackend, RunningService};
 use crate::cluster::reload_messages::{Finding, Forecast};
 use crate::setup::ports::overlap;
 use chinthe_config::interfaces::Interface;
-use chinthe_config::{Announce, Check, CheckKind, Config, Failure, Service, Track, Vip};
+use chinthe_config::{Announce, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip};
 use chinthe_core::{
     BackendId, CheckResult, CommandFailure, Contribution, Outlook, ServiceId, Tracked, Verdict,
     Weight,
@@ -371,10 +371,10 @@ impl Prediction<'_> {
         })
     }
 
-    /// The failure for a VIP that loses all listeners, because a new address of the VIP or of its
-    /// service doesn't fit the other one.
+    /// The failure for a VIP that loses all listeners of a service, because a new address of the VIP
+    /// or of the service doesn't fit the other one.
     fn lost_listeners(&self, vip: &Vip) -> Option<Failure> {
-        if !vip.services.is_empty() || !vip.local_ports.is_empty() {
+        if !vip.local_ports.is_empty() {
             return None;
         }
         let old_vip = self.baseline.predecessors(vip).next()?;
@@ -383,13 +383,23 @@ impl Prediction<'_> {
             let had_clients = client_addresses(old, &old_vip.addresses).next().is_some();
             let has_new_listener = new.listen.iter().any(|at| !old.listen.contains(at));
             let has_other_vip = self.config.vips.iter().any(|other| listens_at(new, other));
-            had_clients && (has_new_address || has_new_listener) && !has_other_vip
+            let is_replaced = old.listen.iter().any(|at| {
+                let mut addresses = vip.ips().map(|ip| SocketAddr::new(ip, at.port()));
+                addresses.any(|address| self.is_open(old.transport, address))
+            });
+            had_clients && (has_new_address || has_new_listener) && !has_other_vip && !is_replaced
         })?;
         let message = format!(
             "`{}` listens at no address of `{}` with the new file",
             service.name, vip.name
         );
         Some(Failure::new(message, LISTEN_HINT))
+    }
+
+    /// Whether a service of the new file listens at this address.
+    fn is_open(&self, transport: Transport, address: SocketAddr) -> bool {
+        let mut services = self.config.services.iter();
+        services.any(|service| service.transport == transport && accepts(service, address))
     }
 
     /// The findings that never refuse a reload.
@@ -439,13 +449,8 @@ impl Prediction<'_> {
             if old.listen == new.listen && old.transport == new.transport {
                 continue;
             }
-            let is_open = |at: SocketAddr| {
-                config
-                    .services
-                    .iter()
-                    .any(|service| service.transport == old.transport && accepts(service, at))
-            };
-            if let Some(closed) = client_addresses(old, &kept).find(|at| !is_open(*at)) {
+            let is_closed = |at: &SocketAddr| !self.is_open(old.transport, *at);
+            if let Some(closed) = client_addresses(old, &kept).find(is_closed) {
                 let message = format!(
                     "with the new file, `{}` no longer serves the clients of {closed}/{}",
                     new.name,
