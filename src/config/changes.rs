@@ -141,6 +141,15 @@ pub struct Difference {
     pub changed: Vec<String>,
 }
 
+impl Difference {
+    /// All changes as the lines of a list, those that need a new daemon first.
+    pub fn into_list(self) -> Vec<String> {
+        let options = self.needs_restart.iter();
+        let plain = options.map(|option| option.replace('`', ""));
+        plain.chain(self.changed).collect()
+    }
+}
+
 /// Compares two configurations as the node `me` sees them. The order of tables in the file doesn't
 /// matter.
 pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference {

@@ -187,7 +187,7 @@ impl Agent {
             // A check whose old certificate is gone counts as changed.
             let _ = chinthe_health::read_client_certificates(previous, config::files::open);
             let difference = config::difference(previous, &config, &identity);
-            tried.changes = Some([difference.needs_restart, difference.changed].concat());
+            tried.changes = Some(difference.into_list());
         }
         if let Some((server, baseline)) = server.zip(baseline) {
             let trial = Trial {

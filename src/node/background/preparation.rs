@@ -94,14 +94,9 @@ fn prepare(
     } = &valid.node;
     let difference = config::difference(current, config, identity);
     if !difference.needs_restart.is_empty() {
-        let options = difference
-            .needs_restart
-            .iter()
-            .map(|option| option.replace('`', ""));
-        let changed = options.chain(difference.changed).collect();
         return Ok(Checked {
             valid,
-            changed,
+            changed: difference.into_list(),
             method: Method::NewDaemon,
         });
     }

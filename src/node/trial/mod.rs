@@ -42,6 +42,11 @@ pub fn check_host(
     identity: &Identity,
     baseline: Option<&Baseline>,
 ) -> Result<(), Failure> {
+    let has_new_address = baseline.is_some_and(|baseline| baseline.address != identity.address);
+    if has_new_address {
+        // Any port shows whether the host has the address.
+        chinthe_peers::bind(SocketAddr::new(identity.address, 0))?;
+    }
     let before = baseline.map_or(Before::Stopped, |baseline| {
         Before::Running(&baseline.running)
     });
