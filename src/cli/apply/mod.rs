@@ -267,7 +267,13 @@ impl Change<'_> {
         let forecasts: Vec<_> = names()
             .zip(results.iter().map(|tried| &tried.forecast))
             .collect();
-        let warnings = judge(&forecasts, self.arguments.force)?;
+        let mut warnings = judge(&forecasts, self.arguments.force)?;
+        if results.iter().any(|tried| !tried.findings.is_empty()) {
+            warnings.push(Failure::new(
+                "the findings about the firewall don't stop this change",
+                "clients can't use a new port until the firewall admits it on each node",
+            ));
+        }
         self.print_new_warnings(warnings)?;
         check_interruption()
     }
