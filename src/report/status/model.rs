@@ -614,6 +614,12 @@ impl Status {
         self.problems.iter().flat_map(ProblemText::reports)
     }
 
+    /// Whether a VIP has lacked a holder for longer than it does in each move.
+    pub fn has_lasting_vacancy(&self) -> bool {
+        let mut kinds = self.reports().map(|problem| problem.kind);
+        kinds.any(|kind| kind == super::ProblemKind::VipWithoutHolder)
+    }
+
     /// The entry of the node that this status is from.
     pub fn own_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.own)

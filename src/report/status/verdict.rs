@@ -92,7 +92,7 @@ impl Status {
     fn vacancy_sentences(&self, services: Vec<&String>) -> Vec<String> {
         let vacant = self.vips.iter().filter(|vip| vip.holder.is_none());
         let vacant: Vec<_> = vacant.map(|vip| &vip.name).collect();
-        if vacant.is_empty() {
+        if vacant.is_empty() || !self.has_lasting_vacancy() {
             return Vec::new();
         }
         let are_all_vacant = vacant.len() == self.vips.len();
@@ -131,16 +131,15 @@ impl Status {
     fn holders_sentence(&self) -> String {
         let mut held = BTreeMap::<_, Vec<_>>::new();
         for vip in &self.vips {
-            if let Some(holder) = &vip.holder {
-                held.entry(holder).or_default().push(&vip.name);
-            }
+            held.entry(&vip.holder).or_default().push(&vip.name);
         }
         if held.is_empty() {
             return format!("`{}` has no VIP.", self.node);
         }
-        let clauses = held
-            .into_iter()
-            .map(|(holder, vips)| format!("`{holder}` holds {}", names("", vips)));
+        let clauses = held.into_iter().map(|(holder, vips)| match holder {
+            Some(holder) => format!("`{holder}` holds {}", names("", vips)),
+            None => format!("The next holder of {} is being elected", names("", vips)),
+        });
         list("", clauses, "; ") + "."
     }
 }
@@ -150,6 +149,15 @@ mod tests {
     use super::*;
     use crate::status::tests::{pair, report};
     use crate::status::{Problem, Service};
+
+    #[test]
+    fn the_moment_without_a_holder_in_a_move_is_no_outage() {
+        let mut status = pair();
+        status.vips[0].holder = None;
+        status.services[0].outage = Some(Outage::NoHolder);
+        let line = "The next holder of `vi_1` is being elected. No problems are known.";
+        assert_eq!(status.verdict(), (Serving::Healthy, line.into()));
+    }
 
     #[test]
     fn the_first_line_names_the_services_with_an_outage_or_else_the_holders() {
@@ -179,6 +187,12 @@ mod tests {
         );
         status.vips[0].holder = None;
         status.services[0].outage = Some(Outage::NoHolder);
+        let vacancy = Problem::VipWithoutHolder {
+            vip: "vi_1".into(),
+            reasons: crate::status::Excerpt::default(),
+            is_address_answered: false,
+        };
+        report(&mut status, [vacancy]);
         assert_eq!(
             status.verdict().1,
             "`myweb` is down: no node holds the VIP `vi_1`. `db` is down: there is no usable backend."

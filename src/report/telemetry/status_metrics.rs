@@ -180,8 +180,7 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
 
 fn add_outages(families: &mut Families<'_>, status: &Status) {
     // A VIP has no holder for a moment in each move, but a sample counts until the next scrape.
-    let mut kinds = status.reports().map(|problem| problem.kind);
-    let is_vacancy_lasting = kinds.any(|kind| kind == ProblemKind::VipWithoutHolder);
+    let is_vacancy_lasting = status.has_lasting_vacancy();
     let mut add = |vip: &str, service: &str, outage: Option<Outage>| {
         let outage = outage.filter(|outage| *outage != Outage::NoHolder || is_vacancy_lasting);
         let labels = [
