@@ -101,7 +101,8 @@ pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorR
 
 pub(super) fn left_out_note(node: &str) -> String {
     format!(
-        "note: `{node}` is left out, and keeps its old configuration; when it is back, run `{APPLY_COMMAND}` on a node that has the new file\n"
+        "note: `{node}` is left out, and keeps its old configuration; when it is back, run `{APPLY_COMMAND}` on a node that has the new file. \
+         Until then a failover can give it a VIP, which it serves with the old configuration\n"
     )
 }
 
