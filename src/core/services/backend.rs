@@ -320,6 +320,17 @@ impl Backend {
             .all(|endpoint| endpoint.last_check_failed || endpoint.advice.is_down)
     }
 
+    /// Like [`Self::last_checks_failed`], but the check before or a client's connection has failed, too.
+    pub fn keeps_failing(&self) -> bool {
+        if self.settings.has_no_check {
+            // Such a backend is tested only after a client has failed.
+            return self.last_checks_failed();
+        }
+        self.endpoints
+            .iter()
+            .all(|endpoint| endpoint.keeps_failing() || endpoint.advice.is_down)
+    }
+
     fn all_endpoints(&mut self) -> impl Iterator<Item = &mut Endpoint> {
         self.endpoints.iter_mut().chain(&mut self.next_endpoints)
     }

@@ -270,6 +270,11 @@ impl Endpoint {
             }
     }
 
+    /// Whether the last health check has failed, and is not the only sign of a failure.
+    pub(super) fn keeps_failing(&self) -> bool {
+        self.last_check_failed && (self.equal_results > 1 || self.has_failed())
+    }
+
     /// Whether the endpoint is down or ejected.
     pub(super) fn has_failed(&self) -> bool {
         self.verdict() == Verdict::Down || self.ejected

@@ -435,7 +435,7 @@ impl Reporter {
                 let passes = |backend: &Backend| {
                     backend.admin() == AdminState::Ready
                         && backend.verdict() == Verdict::Up
-                        && !backend.last_checks_failed()
+                        && !backend.keeps_failing()
                 };
                 if core
                     .service(service)

@@ -559,11 +559,12 @@ impl Search<'_> {
 
         // A backend whose last checks have failed doesn't count as serving, even if it is not down
         // yet. With the default options a backend on a dead machine is down only after 8 s, which
-        // is too late to report that a service has no backend.
+        // is too late to report that a service has no backend. One failed check is not enough,
+        // because a reload of the firewall drops packets for a moment.
         let is_served = service.backends().iter().any(|backend| {
             (backend.is_usable() || !backend.last_resorts().is_empty())
                 && backend.weight() > 0
-                && !backend.last_checks_failed()
+                && !backend.keeps_failing()
                 && !self.refuses_unnoticed(backend)
         });
         // Report a service without a serving backend only once it has a health result: backends

@@ -327,6 +327,22 @@ fn dead_backends_without_a_health_check_stay_an_outage_between_rare_clients() {
 }
 
 #[test]
+fn one_failed_check_of_each_backend_is_no_outage_but_two_are() {
+    let mut pair = Pair::new();
+    for expected in [&[][..], &["service_without_backend"]] {
+        for number in [1, 2] {
+            pair.handle(Input::HealthChecked {
+                age: Duration::ZERO,
+                backend: backend_id("myweb", &format!("web{number}")),
+                address: Some(([192, 168, 56, 10 + number], 80).into()),
+                failure: Some(CheckFailure::Status(503)),
+            });
+        }
+        assert_eq!(pair.kinds(), expected);
+    }
+}
+
+#[test]
 fn problems_are_sorted_by_urgency() {
     let mut pair = Pair::new();
     pair.check(1, Some(&CheckFailure::Refused));
