@@ -17,8 +17,7 @@ pub(super) fn of_service(
     vips: &[Vip],
     problems: &[(&str, &Problem)],
 ) -> Option<Outage> {
-    let is_vacant = |vip: &Vip| vip.holder.is_none();
-    if problems.is_empty() && !vips.iter().any(is_vacant) {
+    if problems.is_empty() {
         return None;
     }
     let listens_at = |vip: &&config::Vip| {
@@ -32,10 +31,17 @@ pub(super) fn of_service(
         .map(|vip| &vip.name)
         .collect();
     let vips: Vec<_> = vips.iter().filter(|vip| used.contains(&vip.name)).collect();
-    if vips.iter().any(|vip| is_vacant(vip)) {
-        return Some(Outage::NoHolder);
+    let vacant = vips.iter().filter(|vip| vip.holder.is_none());
+    let vacant: Vec<_> = vacant.map(|vip| &vip.name).collect();
+    if vacant.is_empty() {
+        return at_vips(&service.name, &vips, problems);
     }
-    at_vips(&service.name, &vips, problems)
+    // A VIP has no holder for a moment in each move. The problem appears only if that lasts.
+    let is_lasting = problems.iter().any(|(_, problem)| match problem {
+        Problem::VipWithoutHolder { vip, .. } => vacant.contains(&vip),
+        _ => false,
+    });
+    is_lasting.then_some(Outage::NoHolder)
 }
 
 /// The outages of a VIP's local programs, for [`Vip::outages`].

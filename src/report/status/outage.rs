@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum Outage {
-    /// A VIP at which the service listens has no holder.
+    /// A VIP at which the service listens has had no holder for longer than a move takes.
     NoHolder,
     /// A node that gets the service's clients has no usable backend.
     NoBackend,

@@ -182,7 +182,6 @@ fn add_outages(families: &mut Families<'_>, status: &Status) {
     // A VIP has no holder for a moment in each move, but a sample counts until the next scrape.
     let is_vacancy_lasting = status.has_lasting_vacancy();
     let mut add = |vip: &str, service: &str, outage: Option<Outage>| {
-        let outage = outage.filter(|outage| *outage != Outage::NoHolder || is_vacancy_lasting);
         let labels = [
             ("vip", vip),
             ("service", service),
@@ -195,7 +194,8 @@ fn add_outages(families: &mut Families<'_>, status: &Status) {
         add("", &service.name, service.outage);
     }
     for vip in &status.vips {
-        let vacancy = vip.holder.is_none().then_some(Outage::NoHolder);
+        let is_vacant = vip.holder.is_none() && is_vacancy_lasting;
+        let vacancy = is_vacant.then_some(Outage::NoHolder);
         let ports = vip.local_ports.iter().copied().map(local_port_name);
         for name in ports
             .chain(vip.outages.keys().cloned())

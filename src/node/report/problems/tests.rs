@@ -946,8 +946,14 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
     for (number, is_used) in [(1, true), (2, true), (3, false)] {
         let node = format!("ha{number}");
         let outages = |service| problems(service).map(|problem| outage(&[], &[(&node, &problem)]));
+        let vacancy = Problem::VipWithoutHolder {
+            vip: format!("vi_{number}"),
+            reasons: status::Excerpt::default(),
+            is_address_answered: false,
+        };
+        assert_eq!(outage(&[number], &[]), None, "{node}, during a move");
         assert_eq!(
-            outage(&[number], &[]),
+            outage(&[number], &[(&node, &vacancy)]),
             is_used.then_some(Outage::NoHolder),
             "{node}"
         );

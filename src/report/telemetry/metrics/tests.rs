@@ -392,7 +392,9 @@ fn a_scrape_in_the_middle_of_a_move_has_no_outage() {
         series.iter().map(|one| scrape.value(one)).sum::<f64>() as usize
     };
     assert_eq!(count_outages(&status), 2);
+    // During a move, the node reports neither the problem nor the service's outage.
     status.problems.clear();
+    status.services[0].outage = None;
     assert_eq!(count_outages(&status), 0);
 }
 
