@@ -222,7 +222,7 @@ fn status_of_a_cluster_with_a_problem_exits_with_3() {
     assert_eq!(exit_status(&output), 3, "{output:?}");
     assert!(
         String::from_utf8_lossy(&output.stdout)
-            .contains("\ndegraded: `ha1` is not ready\n  hint: "),
+            .contains("\ndegraded: `ha1` is not ready, because it is shutting down\n  hint: "),
         "{output:?}"
     );
     let output = run(&["status", "--json", "--socket", node.path()]);

@@ -109,6 +109,7 @@ impl Search<'_> {
             let unmet = snapshot
                 .conditions()
                 .into_iter()
+                .filter(|_| !snapshot.is_stopping)
                 .filter_map(|(name, met)| (!met).then_some(name));
             found.push(Problem::NodeNotReady {
                 unmet: unmet.collect(),

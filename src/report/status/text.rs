@@ -623,7 +623,7 @@ myweb                                                     3
         assert_eq!(
             lines,
             [
-                "`ha1` is not ready",
+                "`ha1` is not ready, because it is shutting down",
                 "degraded: `myweb/web1` (192.168.56.11:80) is down for `ha1`",
                 "note: `vi_1` does not return to `ha2` yet: `ha2` has lost it repeatedly"
             ]

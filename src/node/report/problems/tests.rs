@@ -343,6 +343,17 @@ fn one_failed_check_of_each_backend_is_no_outage_but_two_are() {
 }
 
 #[test]
+fn a_stopping_node_is_not_said_to_wait_for_anything() {
+    let mut pair = Pair::new();
+    pair.handle(Input::Shutdown);
+    pair.own.is_stopping = true;
+    assert_eq!(
+        pair.problems()[0].message,
+        "`ha1` is not ready, because it is shutting down"
+    );
+}
+
+#[test]
 fn problems_are_sorted_by_urgency() {
     let mut pair = Pair::new();
     pair.check(1, Some(&CheckFailure::Refused));

@@ -25,7 +25,14 @@ pub(crate) fn node_starting(node: &str) -> Wording {
 }
 
 pub(crate) fn node_not_ready(node: &str, unmet: &[String]) -> Wording {
-    let hint = "a node holds no VIP until it has opened the ports of its services (listeners), checked each backend once (health checks), and received the state of the other nodes (cluster state). With a majority quorum it also waits for `cluster.hang_timeout` (voting). A node that is shutting down reports this, too. If it lasts, see the other problems and the node's log";
+    // Every other node that is not ready waits for something.
+    if unmet.is_empty() {
+        return Wording::of_node(
+            format!("`{node}` is not ready, because it is shutting down"),
+            "it hands its VIPs over, and waits a short time for its open connections to end",
+        );
+    }
+    let hint = "a node holds no VIP until it has opened the ports of its services (listeners), checked each backend once (health checks), and received the state of the other nodes (cluster state). With a majority quorum it also waits for `cluster.hang_timeout` (voting). If it lasts, see the other problems and the node's log";
     Wording::of_node(
         format!(
             "`{node}` is not ready{}",
