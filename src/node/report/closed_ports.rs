@@ -32,7 +32,10 @@ pub(super) fn group(
             text.also.is_empty()
                 && match closed_client_port(main) {
                     Some(closed) => closed.causes(problem, text, &has_port),
-                    None => has_same_lost_messages(main, problem, text),
+                    None => {
+                        has_same_lost_messages(main, problem, text)
+                            || is_same_blocked_check(main, problem)
+                    }
                 }
         };
         let mut further: Vec<_> = reports.extract_if(..index, has_same_cause).collect();
@@ -79,6 +82,20 @@ fn has_same_lost_messages(main: &Problem, other: &Problem, other_text: &ProblemT
         ),
         _ => false,
     }
+}
+
+/// Whether both notes say the same about one service. If its port is closed on all nodes, each
+/// node has such a note.
+fn is_same_blocked_check(main: &Problem, other: &Problem) -> bool {
+    let blocked = |problem: &Problem| match problem {
+        Problem::PathCheckBlocked {
+            service,
+            are_clients_seen,
+            ..
+        } => Some((service.clone(), *are_clients_seen)),
+        _ => None,
+    };
+    blocked(main).is_some() && blocked(main) == blocked(other)
 }
 
 /// Whether a service or a local program gets the clients of the VIP called `vip` at `port`.
@@ -211,6 +228,21 @@ mod tests {
             member: member.into(),
             is_named: true,
         }
+    }
+
+    #[test]
+    fn a_port_that_is_closed_on_all_nodes_is_one_note() {
+        let blocked = |service: &str, host| Problem::PathCheckBlocked {
+            service: service.into(),
+            address: ([192, 0, 2, host], 80).into(),
+            are_clients_seen: false,
+        };
+        let reports = [
+            ("ha1", blocked("myweb", 2)),
+            ("ha1", blocked("db", 2)),
+            ("ha2", blocked("myweb", 1)),
+        ];
+        assert_eq!(sizes(&reports), [2, 1]);
     }
 
     #[test]
