@@ -289,7 +289,7 @@ impl fmt::Display for OverrideSetting {
             Self::Weight(Some(weight)) => write!(f, "weight {weight}"),
             Self::Weight(None) => f.write_str("weight as configured"),
             Self::Holder(Some(node)) => write!(f, "holder {node}"),
-            Self::Holder(None) => f.write_str("holder by priority"),
+            Self::Holder(None) => f.write_str("automatic choice of the holder"),
         }
     }
 }

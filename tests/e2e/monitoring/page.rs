@@ -242,7 +242,7 @@ fn a_vip_can_be_moved_to_another_node_and_back(sandbox: Sandbox) -> Outcome {
     browser.click("#confirm-yes")?;
     browser.wait_for(
         "the answer",
-        &format!("{result} === 'vi_1: holder by priority.'"),
+        &format!("{result} === 'vi_1: automatic choice of the holder.'"),
     )?;
     browser.wait_for(
         "ha1 to be shown as the holder",

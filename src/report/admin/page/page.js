@@ -153,7 +153,7 @@ async function send({ kind, name, state }, node, duration) {
   if (state === 'move') request.holder = node || null;
   else request.state = state;
   if (duration) request.for = duration;
-  const setting = state !== 'move' ? state : node ? `holder ${node}` : 'holder by priority';
+  const setting = state !== 'move' ? state : node ? `holder ${node}` : 'automatic choice of the holder';
   try {
     const answer = await fetch('/api/v1/administration', {
       method: 'POST',
