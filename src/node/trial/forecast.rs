@@ -374,9 +374,6 @@ impl Prediction<'_> {
     /// The failure for a VIP that loses all listeners of a service, because a new address of the VIP
     /// or of the service doesn't fit the other one.
     fn lost_listeners(&self, vip: &Vip) -> Option<Failure> {
-        if !vip.local_ports.is_empty() {
-            return None;
-        }
         let old_vip = self.baseline.predecessors(vip).next()?;
         let has_new_address = vip.ips().any(|ip| !old_vip.addresses.contains(&ip));
         let (_, service) = self.kept_services().find(|(old, new)| {
@@ -385,7 +382,8 @@ impl Prediction<'_> {
             let has_other_vip = self.config.vips.iter().any(|other| listens_at(new, other));
             let is_replaced = old.listen.iter().any(|at| {
                 let mut addresses = vip.ips().map(|ip| SocketAddr::new(ip, at.port()));
-                addresses.any(|address| self.is_open(old.transport, address))
+                vip.local_ports.contains(&at.port())
+                    || addresses.any(|address| self.is_open(old.transport, address))
             });
             had_clients && (has_new_address || has_new_listener) && !has_other_vip && !is_replaced
         })?;

@@ -105,6 +105,12 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
         ),
         (
             DEFAULT_CONFIG
+                .with("service.0.listen.0", "192.168.56.96:80")
+                .with_options("vip.0", "local_ports = [443]"),
+            "`myweb` listens at no address of `vi_1`",
+        ),
+        (
+            DEFAULT_CONFIG
                 .with("service.0.backend.0.address", "192.168.56.11:81")
                 .with("service.0.backend.1.address", "192.168.56.12:81"),
             "(192.168.56.11:81): refused",
