@@ -83,16 +83,16 @@ fn thirty_nodes_converge_with_little_cpu_time(sandbox: Sandbox) -> Outcome {
             100.0 * (spent - before.get(&(*busiest.0, thread.clone())).unwrap_or(&0.0)) / elapsed;
         println!("{thread:>16} {share:5.2} % of a core on {}", busiest.0);
     }
-    assert!(
-        sum / NODES as f64 <= MOST,
-        "a node took {:.2} % of a core",
-        sum / NODES as f64
-    );
     assert_eq!(
         arp_monitor.double_answers(),
         0,
         "{:?}",
         arp_monitor.doubles()
+    );
+    assert!(
+        sum / NODES as f64 <= MOST,
+        "a node took {:.2} % of a core",
+        sum / NODES as f64
     );
     Ok(())
 }
