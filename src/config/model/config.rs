@@ -56,6 +56,14 @@ impl Config {
             .sum()
     }
 
+    /// Whether the file shows that a listener at `ip` can get clients: `ip` is a wildcard, a VIP or
+    /// the address of a node.
+    pub fn knows_listen_address(&self, ip: IpAddr) -> bool {
+        ip.is_unspecified()
+            || self.vips.iter().flat_map(Vip::ips).any(|vip| vip == ip)
+            || self.cluster.nodes.values().any(|node| *node == ip)
+    }
+
     /// The addresses of all VIPs.
     pub fn vip_addresses(&self) -> Vec<IpAddr> {
         self.vips.iter().flat_map(Vip::ips).collect()

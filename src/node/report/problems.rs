@@ -628,16 +628,8 @@ impl Search<'_> {
             is_tracked
                 || vip.services.is_empty() && vip.local_ports.is_empty() && vip.track.is_empty()
         };
-        let exists = |at: &SocketAddr| {
-            at.ip().is_unspecified()
-                || config
-                    .vips
-                    .iter()
-                    .flat_map(config::Vip::ips)
-                    .any(|ip| ip == at.ip())
-                || config.cluster.nodes.values().any(|ip| *ip == at.ip())
-                || ThisHost.is_local(at.ip())
-        };
+        let exists =
+            |at: &SocketAddr| config.knows_listen_address(at.ip()) || ThisHost.is_local(at.ip());
         if let Some(&address) = service.listen.first()
             && !service.listen.iter().any(exists)
             && config.vips.iter().any(is_meant)

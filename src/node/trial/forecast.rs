@@ -427,6 +427,12 @@ impl Prediction<'_> {
             }
         }
         warnings.extend(self.ended_drains());
+        warnings.extend(
+            config
+                .services
+                .iter()
+                .filter_map(|service| self.unknown_listen_address(service)),
+        );
         let kept_vips = self
             .baseline
             .vips
@@ -458,6 +464,31 @@ impl Prediction<'_> {
             }
         }
         warnings
+    }
+
+    /// The warning for a new `listen` address that neither the file nor this host has. The proxy
+    /// can bind any address, because another program may add it later.
+    fn unknown_listen_address(&self, service: &Service) -> Option<Failure> {
+        let is_known = |ip: IpAddr| {
+            let mut own = self
+                .interfaces
+                .iter()
+                .flat_map(|interface| &interface.addresses);
+            let mut running = self.baseline.services.iter().flat_map(|old| &old.listen);
+            self.config.knows_listen_address(ip)
+                || ip.is_loopback()
+                || own.any(|address| address.addr() == ip)
+                || running.any(|address| address.ip() == ip)
+        };
+        let address = service.listen.iter().find(|at| !is_known(at.ip()))?;
+        let message = format!(
+            "`{}` listens at {address}, which is neither a VIP nor an address of the node",
+            service.name
+        );
+        Some(Failure::new(
+            message,
+            "no client arrives there; check `listen` for a typing error",
+        ))
     }
 
     /// The warnings for drained backends that get another name, because an override ends with its name.

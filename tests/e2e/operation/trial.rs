@@ -174,6 +174,11 @@ fn failures_that_leave_the_clients_served_and_removals_are_only_warnings(
         "no backend of `db`",
     );
     fs::remove_dir(marker)?;
+    let mistyped = new_service.with_text("127.0.0.1", "192.168.56.96");
+    assert_has(
+        &reload_all(lab, &format!("{DEFAULT_CONFIG}{mistyped}"), 0)?,
+        "`db` listens at 192.168.56.96:81, which is neither a VIP",
+    );
     let wrong_port = DEFAULT_CONFIG.with("service.0.backend.0.address", "192.168.56.11:81");
     assert_has(
         &reload_all(lab, &wrong_port, 0)?,
