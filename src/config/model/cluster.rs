@@ -53,7 +53,7 @@ impl Cluster {
     }
 
     /// Whether the file shows that `ip` is an address of a node.
-    pub(crate) fn has_node_at(&self, ip: IpAddr) -> bool {
+    pub fn has_node_at(&self, ip: IpAddr) -> bool {
         let mut seeds = self.seeds.iter().filter_map(Endpoint::known);
         ip.is_loopback()
             || self.nodes.values().any(|node| *node == ip)

@@ -8,7 +8,9 @@ use super::baseline::{Baseline, RunningBackend, RunningService};
 use crate::cluster::reload_messages::{Finding, Forecast};
 use crate::setup::ports::overlap;
 use chinthe_config::interfaces::Interface;
-use chinthe_config::{Announce, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip};
+use chinthe_config::{
+    Announce, Backend, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip,
+};
 use chinthe_core::{
     BackendId, CheckResult, CommandFailure, Contribution, Outlook, ServiceId, Tracked, Verdict,
     Weight,
@@ -52,10 +54,12 @@ pub(super) fn predict(
         return Forecast::default();
     }
     let running = baseline.backends.iter().copied().collect();
-    let backends = config
-        .services
-        .iter()
-        .map(|service| (service.id, sum_up(service, &running, results)));
+    let backends = config.services.iter().map(|service| {
+        (
+            service.id,
+            sum_up(service, config, baseline, &running, results),
+        )
+    });
     let prediction = Prediction {
         config,
         baseline,
@@ -138,6 +142,8 @@ impl Forecast {
 
 fn sum_up(
     service: &Service,
+    config: &Config,
+    baseline: &Baseline,
     running: &BTreeMap<BackendId, RunningBackend>,
     results: &Results,
 ) -> Backends {
@@ -161,11 +167,40 @@ fn sum_up(
                 sum.failures
                     .push(format!("`{name}` ({}): {failure}", backend.address));
             }
+            Some(_) if is_running_proxy(backend, service, config, baseline) => {
+                sum.has_fault = true;
+                sum.failures.push(format!(
+                    "`{name}` ({}): only chinthe itself listens there",
+                    backend.address
+                ));
+            }
             Some(_) => sum.has_usable = true,
             None => sum.has_usable |= old.is_some_and(|old| !old.is_down),
         }
     }
     sum
+}
+
+/// Whether the check of `backend` has reached a node's proxy, at a port that the new file leaves to
+/// a local program (`share_port`). Such a check passes only until the reload.
+fn is_running_proxy(
+    backend: &Backend,
+    service: &Service,
+    config: &Config,
+    baseline: &Baseline,
+) -> bool {
+    let Some(address) = backend.address.known() else {
+        return false;
+    };
+    let mut nodes = config.cluster.nodes.iter();
+    let is_witness = nodes.any(|(name, ip)| *ip == address.ip() && config.cluster.is_witness(name));
+    let mut shared_ports = service.shared_ports.iter();
+    let mut running_ports = baseline.running.ports.iter();
+    config.cluster.has_node_at(address.ip())
+        && !is_witness
+        && shared_ports.any(|shared| shared.address.port() == address.port())
+        && running_ports
+            .any(|(transport, at)| *transport == service.transport && overlap(*at, address))
 }
 
 impl Prediction<'_> {

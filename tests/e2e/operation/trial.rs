@@ -116,6 +116,12 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
             "(192.168.56.11:81): refused",
         ),
         (
+            DEFAULT_CONFIG
+                .with("service.0.backend.0.address", "192.168.56.21:80")
+                .with("service.0.backend.1.address", "192.168.56.22:80"),
+            "(192.168.56.21:80): only chinthe itself listens there",
+        ),
+        (
             wrong_check
                 .with("service.0.name", "renamed")
                 .with("vip.0.track.0.service", "renamed"),
