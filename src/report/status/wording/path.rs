@@ -16,7 +16,7 @@ pub(crate) fn path_fails(node: &str, fault: &PathFault) -> Wording {
             let (destination, hint) = match path {
                 CheckedPath::Vip { vip, member } => (
                     format!("`{service}` through `{vip}` ({address}) on `{member}`"),
-                    format!("this was a test connection, and clients probably fail in the same way. `sudo chinthe doctor` on `{member}` prints the commands that open the port; look at its routes, too. If its firewall may admit only clients, set `path_check = false` for the service"),
+                    format!("this was a test connection, and clients probably fail in the same way. `sudo chinthe doctor` on `{member}` prints the commands that open the port; look at its routes, too"),
                 ),
                 CheckedPath::Tunnel { vip, member } => (
                     format!("`{service}` through the tunnel of `{vip}` ({address}) on `{member}`"),
