@@ -61,7 +61,7 @@ impl Config {
     pub fn knows_listen_address(&self, ip: IpAddr) -> bool {
         ip.is_unspecified()
             || self.vips.iter().flat_map(Vip::ips).any(|vip| vip == ip)
-            || self.cluster.nodes.values().any(|node| *node == ip)
+            || self.cluster.has_node_at(ip)
     }
 
     /// The addresses of all VIPs.
@@ -141,4 +141,16 @@ pub struct Proxy {
     pub backlog: u16,
     /// TCP congestion control; `None` for the kernel's.
     pub congestion_control: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_listen_address_of_a_seed_is_known_and_a_mistyped_one_is_not() {
+        let file = "[cluster]\nname = 'a'\nseeds = ['192.168.56.21']\n\
+                    [[service]]\nname = 's'\nlisten = ['*:80']\n";
+        let (config, _) = crate::parse(file, "test.toml").unwrap();
+        assert!(config.knows_listen_address([192, 168, 56, 21].into()));
+        assert!(!config.knows_listen_address([192, 168, 56, 12].into()));
+    }
 }

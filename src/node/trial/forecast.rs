@@ -511,7 +511,6 @@ impl Prediction<'_> {
                 .flat_map(|interface| &interface.addresses);
             let mut running = self.baseline.services.iter().flat_map(|old| &old.listen);
             self.config.knows_listen_address(ip)
-                || ip.is_loopback()
                 || own.any(|address| address.addr() == ip)
                 || running.any(|address| address.ip() == ip)
         };
