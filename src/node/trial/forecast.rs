@@ -521,7 +521,7 @@ impl Prediction<'_> {
         );
         Some(Failure::new(
             message,
-            "no client arrives there; check `listen` for a typing error",
+            "check `listen` for a typing error; ignore this if another program adds the address later",
         ))
     }
 
