@@ -8,7 +8,7 @@ use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
 
 use super::*;
-use crate::tasks::backends::MIN_INTERVAL;
+use crate::tasks::schedule::MIN_INTERVAL;
 use chinthe_config::{Endpoint, HealthCheck, HealthCheckKind, Protocol};
 
 use chinthe_core::CheckFailure;

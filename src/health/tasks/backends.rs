@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::net::TcpSocket;
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::closed_ports::ClosedPorts;
 use super::names::{Addresses, Known};
+use super::schedule::Schedule;
 use super::{HealthReport, Reporter, Task};
 use crate::commands;
 use crate::probes::agent::{self, Agent, AgentReport};
@@ -21,16 +22,11 @@ use crate::transport::failure::of_io_error;
 use chinthe_config::{Endpoint, Family, HealthCheck, HealthCheckKind, Service};
 use chinthe_core::{Advice, BackendId, CheckFailure, CommandFailure};
 
-/// The shortest time between two requested checks of an address, however often the driver requests
-/// one.
-pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(20);
 /// Checks begin in groups. The thread wakes once for a group, and has few sockets open at a time.
 pub(crate) const GROUP_SIZE: usize = 100;
 /// The time between the first checks of two groups: 5,000 backends take a second. Later checks keep
 /// the distance.
 pub(crate) const GROUP_DISTANCE: Duration = Duration::from_millis(20);
-/// Checks begin at multiples of this part of their interval, so that a group stays together.
-const STEPS_PER_INTERVAL: u32 = 100;
 
 /// A backend with the settings of its health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,15 +158,6 @@ impl BackendCheck {
     }
 }
 
-/// The step of the common schedule that is nearest to the end of a pause.
-fn end_of_pause(began_at: Instant, pause: Duration) -> Instant {
-    static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let start = *START;
-    let step = (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1));
-    let latest = began_at + pause + step / 2;
-    latest - Duration::from_nanos(((latest - start).as_nanos() % step.as_nanos()) as u64)
-}
-
 /// Runs a task for each address of a name.
 async fn check_all_addresses(mut check: AddressCheck) {
     let mut tasks = BTreeMap::new();
@@ -220,12 +207,10 @@ impl AddressCheck {
         let mut requests = self.orders.borrow().requests;
         let advisers = Arc::new(Mutex::new(Advisers::default()));
         let _agent = self.start_agent(&advisers);
-        let mut may_repeat_at = Instant::now();
+        let target = Arc::clone(&self.target);
+        let mut schedule = Schedule::new(&target.check, Instant::now());
         // The latest result, unless a check was requested since.
         let mut last = None;
-        // The latest reported result: when it has ended, and whether it was a failure.
-        let mut reported_at = Instant::now();
-        let mut has_failed = false;
         loop {
             let started_at = Instant::now();
             let drain_status = if self.is_down() {
@@ -244,11 +229,8 @@ impl AddressCheck {
             }
             let outcome = outcome.map(|_| started_at.elapsed());
             let success = outcome.is_ok();
-            let ended_at = Instant::now();
-            // A request must not bring the failures that count for `fall` closer together.
-            let is_early =
-                has_failed && ended_at < end_of_pause(reported_at, self.pause_after(false));
-            if success || !is_early || self.is_down() {
+            let run = started_at..Instant::now();
+            if schedule.record(run, success, self.is_down()) {
                 let is_repeated =
                     last.replace(success) == Some(success) && success != self.is_down();
                 (self.report)(HealthReport::Backend(HealthCheckResult {
@@ -258,42 +240,30 @@ impl AddressCheck {
                     began_at: started_at.into_std(),
                     is_repeated,
                 }));
-                reported_at = ended_at;
-                has_failed = !success;
             }
 
             // The core's verdict on this result arrives during the pause, and can change its length.
-            while self.orders.borrow_and_update().requests == requests {
+            loop {
+                let latest_request = self.orders.borrow_and_update().requests;
+                if std::mem::replace(&mut requests, latest_request) != latest_request {
+                    schedule.request();
+                    last = None;
+                }
+                let due_at = schedule.next_check_at(self.is_down());
+                // A timer for a time that has passed can still take a millisecond.
+                if due_at <= Instant::now() {
+                    break;
+                }
                 tokio::select! {
-                    () = sleep_until(end_of_pause(reported_at, self.pause_after(success))) => break,
+                    () = sleep_until(due_at) => {}
                     Ok(()) = self.orders.changed() => {}
                 }
-            }
-            let latest_request = self.orders.borrow().requests;
-            if std::mem::replace(&mut requests, latest_request) != latest_request {
-                // Not counted from a regular check: a hand-over waits for the requested one.
-                if Instant::now() < may_repeat_at {
-                    sleep_until(may_repeat_at).await;
-                }
-                may_repeat_at = Instant::now() + MIN_INTERVAL;
-                last = None;
             }
         }
     }
 
     fn is_down(&self) -> bool {
         self.orders.borrow().down.contains(&self.address)
-    }
-
-    /// A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take
-    /// little time.
-    fn pause_after(&self, success: bool) -> Duration {
-        let check = &self.target.check;
-        match (self.is_down(), success) {
-            (false, true) => check.interval,
-            (true, false) => check.interval_down,
-            (false, false) | (true, true) => check.interval_fast,
-        }
     }
 
     /// Starts the task that asks the agent, if there is one. While the agent can't be reached,

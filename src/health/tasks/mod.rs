@@ -5,6 +5,7 @@ pub(super) mod closed_ports;
 pub(super) mod names;
 pub(super) mod notify;
 pub(super) mod paths;
+pub(super) mod schedule;
 pub(super) mod service_records;
 pub(super) mod tracked;
 
