@@ -141,6 +141,21 @@ async fn a_requested_check_adds_no_failure_before_the_interval_is_over() {
 }
 
 #[tokio::test]
+async fn a_requested_check_that_times_out_adds_no_failure_before_the_interval_is_over() {
+    let (_sockets, silent) = silent_port();
+    let interval = 500 * MILLISECOND;
+    let mut target = target(ONE, &Endpoint::Address(silent), interval);
+    target.check.timeout = interval;
+    let (health, mut reports) = start(vec![target]);
+    let first = next(&mut reports).await;
+    health.check_now(ONE);
+    let second = next(&mut reports).await;
+    assert_eq!(second.outcome, Err(CheckFailure::Timeout));
+    let first_ended_at = first.began_at + interval;
+    assert!(second.began_at >= first_ended_at + interval * 9 / 10);
+}
+
+#[tokio::test]
 async fn many_requests_do_not_exceed_the_maximum_rate() {
     let (_listener, endpoint) = listener();
     let (health, mut reports) = start(vec![target(ONE, &endpoint, HOUR)]);

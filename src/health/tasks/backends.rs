@@ -246,7 +246,7 @@ impl AddressCheck {
             loop {
                 let latest_request = self.orders.borrow_and_update().requests;
                 if std::mem::replace(&mut requests, latest_request) != latest_request {
-                    schedule.request();
+                    schedule.request(Instant::now());
                     last = None;
                 }
                 let due_at = schedule.next_check_at(self.is_down());

@@ -2,6 +2,10 @@
 //!
 //! A *regular* check begins after the configured interval. An *extra* check begins earlier, because
 //! the control loop has requested one.
+//!
+//! Extra checks don't change how long a fault has to last until an address is down. After a failure,
+//! the next failure counts for `fall` only if its check has begun after the interval. An extra
+//! check that would delay that regular check is left out.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -21,8 +25,8 @@ pub(super) struct Schedule<'a> {
     check: &'a HealthCheck,
     /// When the latest check has ended whose result has counted.
     counted_at: Instant,
-    /// The latest check has failed.
-    has_failed: bool,
+    /// How long the latest check took, if it has failed.
+    failed_after: Option<Duration>,
     /// When the next extra check is due.
     extra_at: Option<Instant>,
     /// The earliest start of another extra check. A regular check doesn't delay it, because a
@@ -36,26 +40,25 @@ impl<'a> Schedule<'a> {
         Self {
             check,
             counted_at: now,
-            has_failed: false,
+            failed_after: None,
             extra_at: None,
             may_repeat_at: now,
         }
     }
 
     /// Asks for an extra check as soon as possible.
-    pub(super) fn request(&mut self) {
-        self.extra_at = Some(self.may_repeat_at);
+    pub(super) fn request(&mut self, now: Instant) {
+        self.extra_at = Some(now.max(self.may_repeat_at));
     }
 
     /// Records a check that has ended. Returns whether its result counts for `rise` or `fall`.
     pub(super) fn record(&mut self, run: Range<Instant>, success: bool, is_down: bool) -> bool {
-        // A request must not bring the failures that count for `fall` closer together.
-        let is_early = self.has_failed && run.end < self.regular_check_at(is_down);
+        let is_early = self.failed_after.is_some() && run.start < self.regular_check_at(is_down);
         let counts = success || is_down || !is_early;
         if counts {
             self.counted_at = run.end;
         }
-        self.has_failed = !success;
+        self.failed_after = (!success).then(|| run.end - run.start);
         if self.extra_at.take().is_some() {
             self.may_repeat_at = run.start + MIN_INTERVAL;
         }
@@ -65,13 +68,22 @@ impl<'a> Schedule<'a> {
     /// When the next check begins. The time may have passed.
     pub(super) fn next_check_at(&self, is_down: bool) -> Instant {
         let regular_at = self.regular_check_at(is_down);
-        self.extra_at.map_or(regular_at, |at| at.min(regular_at))
+        let Some(extra_at) = self.extra_at else {
+            return regular_at;
+        };
+        // Checks of one address never overlap, and the extra one may take as long as the last failure.
+        let duration = self.failed_after.filter(|_| !is_down).unwrap_or_default();
+        if extra_at + duration < regular_at {
+            extra_at
+        } else {
+            regular_at
+        }
     }
 
     /// A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take
     /// little time.
     fn regular_check_at(&self, is_down: bool) -> Instant {
-        let pause = match (is_down, self.has_failed) {
+        let pause = match (is_down, self.failed_after.is_some()) {
             (false, false) => self.check.interval,
             (true, true) => self.check.interval_down,
             (false, true) | (true, false) => self.check.interval_fast,
@@ -87,4 +99,71 @@ fn end_of_pause(began_at: Instant, pause: Duration) -> Instant {
     let step = (pause / STEPS_PER_INTERVAL).max(Duration::from_nanos(1));
     let latest = began_at + pause + step / 2;
     latest - Duration::from_nanos(((latest - start).as_nanos() % step.as_nanos()) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const MILLISECOND: Duration = Duration::from_millis(1);
+    const FALL: usize = 3;
+
+    /// Plays a backend whose checks all fail, and take these `durations` in turn. The `requests`
+    /// come so many milliseconds after the start. Returns the first checks that count for `fall`.
+    fn counted_failures(
+        interval: Duration,
+        durations: [Duration; 2],
+        mut requests: Vec<u32>,
+    ) -> Vec<Range<Instant>> {
+        let check = HealthCheck {
+            interval,
+            interval_fast: interval,
+            ..HealthCheck::default()
+        };
+        requests.sort_unstable();
+        let start = Instant::now();
+        let times = requests.into_iter().map(|time| start + MILLISECOND * time);
+        let mut requests = times.peekable();
+        let mut schedule = Schedule::new(&check, start);
+        let mut counted = Vec::new();
+        let mut began_at = start;
+        for duration in durations.into_iter().cycle() {
+            if counted.len() == FALL {
+                break;
+            }
+            let ended_at = began_at + duration;
+            if schedule.record(began_at..ended_at, false, false) {
+                counted.push(began_at..ended_at);
+            }
+            began_at = schedule.next_check_at(false).max(ended_at);
+            while let Some(requested_at) = requests.next_if(|at| *at <= began_at) {
+                let now = requested_at.max(ended_at);
+                schedule.request(now);
+                began_at = schedule.next_check_at(false).max(now);
+            }
+        }
+        counted
+    }
+
+    proptest! {
+        #[test]
+        fn requests_bring_a_verdict_neither_sooner_nor_later(
+            interval in 10..5_000u32,
+            shortest in 0..5_000u32,
+            spread in prop_oneof![Just(0), 0..5_000u32],
+            requests in prop::collection::vec(0..20_000u32, 0..30),
+        ) {
+            let interval = MILLISECOND * interval;
+            let step = interval / STEPS_PER_INTERVAL;
+            let durations = [shortest, shortest + spread].map(|time| MILLISECOND * time);
+            // An extra check that takes longer than the one before can delay the regular one.
+            let allowed = interval - step..=interval + step + MILLISECOND * spread;
+            for pair in counted_failures(interval, durations, requests).windows(2) {
+                let pause = pair[1].start - pair[0].end;
+                prop_assert!(allowed.contains(&pause), "{pause:?}");
+            }
+        }
+    }
 }
