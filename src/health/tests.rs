@@ -156,6 +156,31 @@ async fn a_requested_check_that_times_out_adds_no_failure_before_the_interval_is
 }
 
 #[tokio::test]
+async fn a_requested_check_that_fails_is_repeated_before_the_interval_is_over() {
+    let (listener, endpoint) = listener();
+    let replies = ["+PONG\r\n", "-LOADING\r\n", "-LOADING\r\n", "+PONG\r\n"];
+    let server = std::thread::spawn(move || {
+        replies.map(|reply| {
+            let (mut stream, _) = listener.accept().unwrap();
+            std::io::Write::write_all(&mut stream, reply.as_bytes()).unwrap();
+            stream
+        })
+    });
+    let mut target = target(ONE, &endpoint, HOUR);
+    target.check.kind = HealthCheckKind::Talk {
+        tls: false,
+        protocol: Protocol::Redis,
+    };
+    let (health, mut reports) = start(vec![target]);
+    assert!(next(&mut reports).await.outcome.is_ok());
+    health.check_now(ONE);
+    assert!(next(&mut reports).await.outcome.is_err());
+    // The second failure doesn't count for `fall`, so it is not reported.
+    assert!(next(&mut reports).await.outcome.is_ok());
+    server.join().unwrap();
+}
+
+#[tokio::test]
 async fn many_requests_do_not_exceed_the_maximum_rate() {
     let (_listener, endpoint) = listener();
     let (health, mut reports) = start(vec![target(ONE, &endpoint, HOUR)]);

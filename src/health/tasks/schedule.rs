@@ -1,7 +1,8 @@
 //! When the health checks of one address begin, and which of their results count.
 //!
 //! A *regular* check begins after the configured interval. An *extra* check begins earlier, because
-//! the control loop has requested one.
+//! the control loop has requested one. An extra check that fails is repeated until a check succeeds
+//! or the address is down.
 //!
 //! Extra checks don't change how long a fault has to last until an address is down. After a failure,
 //! the next failure counts for `fall` only if its check has begun after the interval. An extra
@@ -17,6 +18,9 @@ use chinthe_config::HealthCheck;
 
 /// The shortest time between two extra checks of an address, however often the driver requests one.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(20);
+/// The time from a failed extra check to the next one. An address that has refused a client gets no
+/// clients until a check succeeds, and a long interval must not keep it out after a short restart.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Checks begin at multiples of this part of their interval, so that a group stays together.
 const STEPS_PER_INTERVAL: u32 = 100;
 
@@ -61,6 +65,9 @@ impl<'a> Schedule<'a> {
         self.failed_after = (!success).then(|| run.end - run.start);
         if self.extra_at.take().is_some() {
             self.may_repeat_at = run.start + MIN_INTERVAL;
+            if !success && !is_down {
+                self.extra_at = Some(run.end + RETRY_INTERVAL);
+            }
         }
         counts
     }
@@ -145,6 +152,35 @@ mod tests {
             }
         }
         counted
+    }
+
+    #[test]
+    fn an_extra_check_is_repeated_until_it_succeeds_or_the_address_is_down() {
+        let hour = Duration::from_secs(3600);
+        let check = HealthCheck {
+            interval: hour,
+            interval_fast: hour,
+            interval_down: hour,
+            ..HealthCheck::default()
+        };
+        for (is_requested, success, is_down, is_repeated) in [
+            (true, false, false, true),
+            (true, true, false, false),
+            (true, false, true, false),
+            (false, false, false, false),
+        ] {
+            let now = Instant::now();
+            let mut schedule = Schedule::new(&check, now);
+            if is_requested {
+                schedule.request(now);
+            }
+            schedule.record(now..now, success, is_down);
+            assert_eq!(
+                schedule.next_check_at(is_down) == now + RETRY_INTERVAL,
+                is_repeated,
+                "requested {is_requested}, success {success}, down {is_down}"
+            );
+        }
     }
 
     proptest! {
