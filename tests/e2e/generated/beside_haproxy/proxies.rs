@@ -202,13 +202,17 @@ impl<'a> Proxies<'a> {
         Ok(())
     }
 
-    /// Drops the next SYN of a client's connection to the affected host.
+    /// Drops the next SYN of a client's connection to each port of the affected host. So each section
+    /// loses one on both sides, whichever client comes first.
     pub(super) fn lose_packet(&self) -> Outcome {
         let [first, second, ipv6] = backends::addresses(AFFECTED);
         // A SYN has 60 bytes with IPv4, and 80 with IPv6.
         let rules = format!(
             "table inet loss {{
-                chain lose {{ tcp dport 8000-8001 tcp flags == syn quota until 100 bytes drop; }}
+                chain lose {{
+                    tcp dport 8000 tcp flags == syn quota until 100 bytes drop
+                    tcp dport 8001 tcp flags == syn quota until 100 bytes drop
+                }}
                 chain input {{
                     type filter hook input priority 0
                     ip daddr {{ {first}, {second} }} jump lose
