@@ -56,11 +56,18 @@ pub(super) fn compare_backends(node: &Node, plan: &Plan, survey: &[Visit]) -> Op
 }
 
 /// Compares the counters of all services with the totals `now`. A new daemon counts from zero, so
-/// the totals `at_upgrade` may be missing. Returns the first wrong counter.
-pub(super) fn compare_services(node: &Node, at_upgrade: Totals, now: Totals) -> Option<String> {
+/// the totals `at_upgrade` may be missing. So may the `unaccepted` connections, which can still be in
+/// the kernel's accept queue. Returns the first wrong counter.
+pub(super) fn compare_services(
+    node: &Node,
+    at_upgrade: Totals,
+    now: Totals,
+    unaccepted: usize,
+) -> Option<String> {
+    let since_upgrade = now.connections - at_upgrade.connections;
     let bytes = |before: Bytes, now: Bytes| now.received.saturating_sub(before.sent)..=now.sent;
     let expected = [
-        now.connections - at_upgrade.connections..=now.connections,
+        since_upgrade.saturating_sub(unaccepted)..=now.connections,
         bytes(at_upgrade.upload, now.upload),
         bytes(at_upgrade.download, now.download),
     ];

@@ -194,8 +194,13 @@ impl Plan {
         self.servers.iter().any(|server| is_low(server.limit))
     }
 
+    /// Whether clients can have to wait in the kernel's accept queue.
+    pub(super) fn has_low_accept_limit(&self) -> bool {
+        is_low(self.limits.process) || is_low(self.limits.section)
+    }
+
     pub(super) fn has_low_limit(&self) -> bool {
-        is_low(self.limits.process) || is_low(self.limits.section) || self.has_low_server_limit()
+        self.has_low_accept_limit() || self.has_low_server_limit()
     }
 
     /// Whether the affected server is checked again in time for a verdict.
@@ -216,8 +221,7 @@ impl Plan {
         let may_wait = self.balance.is_sticky()
             || self.balance == Balance::Random
             || large.is_empty()
-            || is_low(self.limits.process)
-            || is_low(self.limits.section);
+            || self.has_low_accept_limit();
         if may_wait { Vec::new() } else { small }
     }
 

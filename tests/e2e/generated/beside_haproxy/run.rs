@@ -17,7 +17,7 @@ use super::clients::{self, Arrival, Stay};
 use super::ledger::{self, Ledger, Totals};
 use super::plan::{AFFECTED, Event, Host, Plan, section_at};
 use super::proxies::Proxies;
-use super::record::{Both, Client, Delivered, Phase, Record, Visit};
+use super::record::{Both, Client, Delivered, Fate, Phase, Record, Visit};
 use super::transfers;
 use crate::support::program::Program;
 
@@ -152,7 +152,13 @@ pub(super) fn perform(
         return Err("haproxy has served no client, so there is nothing to compare".into());
     }
     let totals = *sides.chinthe.ledger().totals();
-    let wrong_at_last = ledger::compare_services(proxies.chinthe, at_upgrade, totals);
+    let may_be_unaccepted = |both: &&Both<Visit>| {
+        let visit = both.chinthe;
+        let has_given_up = visit.reply.is_none() && visit.fate == Fate::Hangs;
+        has_given_up && section_at(sections, visit.client.port).has_low_accept_limit()
+    };
+    let unaccepted = visits.iter().filter(may_be_unaccepted).count();
+    let wrong_at_last = ledger::compare_services(proxies.chinthe, at_upgrade, totals, unaccepted);
     let wrong = [
         (Phase::FirstSurvey, wrong_at_first),
         (Phase::LastSurvey, wrong_at_last),
