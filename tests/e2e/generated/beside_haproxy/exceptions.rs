@@ -1,6 +1,6 @@
 //! The differences that don't fail the test: intended ones, and known failures.
 
-use super::plan::{Balance, Change, Event, Family, Naming, Plan, is_low};
+use super::plan::{Balance, Change, Event, Family, Naming, Plan, Server, is_low};
 use super::properties::{Difference, Property};
 use super::record::Phase;
 use crate::generated::seeds;
@@ -19,6 +19,18 @@ const INTENDED: &[Exception] = &[
         name: "one backend refuses",
         properties: &[Property::KeepsServer, Property::SameOnAllPorts],
         applies: |plan, phase| plan.event == Event::Restarts && phase != Phase::FirstSurvey,
+    },
+    Exception {
+        name: "several backups, unequal weights, and `static-rr` or the default hash",
+        properties: &[Property::Shares, Property::Backup],
+        applies: |plan, phase| may_skip_first_backup(plan) && needs_backup(plan, phase),
+    },
+    Exception {
+        name: "several backups, unequal weights, and `static-rr` or the default hash",
+        properties: &[Property::Served, Property::Delay],
+        applies: |plan, phase| {
+            may_skip_first_backup(plan) && needs_backup(plan, phase) && plan.has_low_server_limit()
+        },
     },
     Exception {
         name: "a connect fails with `balance first`",
@@ -88,6 +100,30 @@ const REPORTED: &[Exception] = &[Exception {
 
 /// Faults of chinthe that are not repaired yet. With `CHINTHE_STRICT=1` they fail the test.
 const KNOWN_FAILURES: &[Exception] = &[];
+
+/// Whether haproxy can give clients to a later backup while the first one is up. Its table of servers
+/// has an entry for each unit of the first backup's weight, and it fills the table from all backups.
+fn may_skip_first_backup(plan: &Plan) -> bool {
+    let has_table = matches!(plan.balance, Balance::StaticRoundRobin | Balance::Source);
+    let mut backups = plan.servers.iter().filter(|server| server.is_backup);
+    let (Some(first), Some(_)) = (backups.next(), backups.next()) else {
+        return false;
+    };
+    // The unit is the greatest common divisor of all weights.
+    let is_one_unit = |servers: &[Server]| {
+        servers
+            .iter()
+            .all(|server| server.weight.is_multiple_of(first.weight))
+    };
+    has_table && !(is_one_unit(&plan.servers) && is_one_unit(&plan.servers_after()))
+}
+
+/// Whether clients of this phase can come while no regular server is in service.
+fn needs_backup(plan: &Plan, phase: Phase) -> bool {
+    let is_needed_before = plan.regular_hosts_before().is_empty() && phase <= Phase::AfterEvent;
+    let is_needed_after = plan.regular_hosts_after().is_empty() && phase != Phase::FirstSurvey;
+    is_needed_before || is_needed_after
+}
 
 fn waits_for_verdict(plan: &Plan) -> bool {
     plan.balance == Balance::First && plan.check.is_some()
