@@ -110,15 +110,16 @@ pub(super) fn read(
     );
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     let is_name = ip.is_none();
+    // chinthe treats each address as a server. A dual-stack server would get its limit twice, and a
+    // sticky client could get different servers in services that use different families.
+    let needs_one_family = options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some()
+        || service.options.is(key::SERVICE_BALANCE, "source");
     if !is_name {
         options.remove(key::SERVICE_BACKEND_FAMILY);
     } else if let Some(family) = required_family {
         options.set(key::SERVICE_BACKEND_FAMILY, family);
-    } else if options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some()
-        && options.get(key::SERVICE_BACKEND_FAMILY).is_none()
-    {
-        // The limit counts for each address, so a dual-stack server would get it twice. haproxy
-        // uses one family, and its own resolver prefers IPv6.
+    } else if needs_one_family && options.get(key::SERVICE_BACKEND_FAMILY).is_none() {
+        // haproxy uses one family, and its own resolver prefers IPv6.
         let family = if parameters.value("resolvers").is_some() {
             "prefer-ipv6"
         } else {

@@ -198,6 +198,7 @@ fn the_address_family_of_a_name_is_carried_over() {
             Some("prefer-ipv4"),
         ),
         ("", "server a db:80 maxconn 10", Some("prefer-ipv6")),
+        ("balance source\n", "server a db:80", Some("prefer-ipv6")),
         ("", "server a ipv4@db:80", Some("ipv4")),
         ("", "server a tcp6@db", Some("ipv6")),
         ("", "server-template a 3 ipv6@db:80", Some("ipv6")),
