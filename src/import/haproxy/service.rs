@@ -419,19 +419,7 @@ fn service(
             service.use_one_backend_at_a_time();
         }
         if has_static_weights(&back_lines) {
-            for backend in &mut service.backends {
-                if backend
-                    .options
-                    .remove(key::SERVICE_CHECK_SLOW_START)
-                    .is_some()
-                {
-                    let text = format!(
-                        "server {}: haproxy ignores `slowstart` with this `balance`",
-                        backend.name
-                    );
-                    report.note(service.line, text);
-                }
-            }
+            remove_slow_starts(&mut service, report);
         }
         service.share_checks();
         // An agent can set a limit, too.
@@ -616,6 +604,31 @@ fn has_static_weights(lines: &[&Line]) -> bool {
         (argument(lines, "balance"), argument(lines, "hash-type")),
         ("static-rr", _) | ("source" | "hash", "" | "map-based")
     )
+}
+
+/// Removes the slow starts of a section in which haproxy can't change weights. There they only raise
+/// a server's `maxconn` gradually.
+fn remove_slow_starts(service: &mut Service, report: &mut Report) {
+    for backend in &mut service.backends {
+        let options = &mut backend.options;
+        if options.remove(key::SERVICE_CHECK_SLOW_START).is_none() {
+            continue;
+        }
+        let has_limit = options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS).is_some();
+        let (severity, reason) = if has_limit {
+            (
+                Severity::LeftOut,
+                "with this `balance`, `slowstart` only raises `maxconn` gradually; chinthe applies the whole limit at once",
+            )
+        } else {
+            (
+                Severity::Note,
+                "haproxy ignores `slowstart` with this `balance`",
+            )
+        };
+        let text = format!("server {}: {reason}", backend.name);
+        report.add(service.line, severity, text);
+    }
 }
 
 fn read_lines(

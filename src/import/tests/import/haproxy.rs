@@ -246,6 +246,21 @@ fn a_slow_start_is_carried_over_only_if_haproxy_applies_it() {
 }
 
 #[test]
+fn a_slow_start_that_raises_only_a_limit_is_reported_as_left_out() {
+    for (limit, expected) in [("", Severity::Note), ("maxconn 10", Severity::LeftOut)] {
+        let imported = listen(&format!(
+            "balance static-rr\n server a 10.0.0.3:80 check slowstart 9s {limit}"
+        ));
+        let about_slow_start = imported
+            .report
+            .iter()
+            .filter(|line| line.text.contains("`slowstart`"));
+        let severities: Vec<_> = about_slow_start.map(|line| line.severity).collect();
+        assert_eq!(severities, [expected], "{limit}");
+    }
+}
+
+#[test]
 fn dispatch_replaces_the_servers_unless_there_is_a_balance() {
     for (balance, expected) in [
         ("", "10.0.0.3:80"),

@@ -84,19 +84,34 @@ const INTENDED: &[Exception] = &[
     },
 ];
 
-/// Rows that are intended only if the report of `import` names `maxconn`.
-const REPORTED: &[Exception] = &[Exception {
-    name: "a server's name has several addresses of one family",
-    properties: &[Property::Limit, Property::Shares, Property::Order],
-    applies: |plan, _| {
-        // Each name has two IPv4 addresses, and one of IPv6.
-        let has_several = matches!(
-            plan.naming,
-            Naming::Name | Naming::Prefix(Family::Ipv4) | Naming::Preference(Family::Ipv4)
-        );
-        has_several && plan.has_low_server_limit()
-    },
-}];
+/// Rows that are intended only if the report of `import` has these words.
+const REPORTED: &[(&str, Exception)] = &[
+    (
+        "`maxconn` now counts for each address",
+        Exception {
+            name: "a server's name has several addresses of one family",
+            properties: &[Property::Limit, Property::Shares, Property::Order],
+            applies: |plan, _| {
+                // Each name has two IPv4 addresses, and one of IPv6.
+                let has_several = matches!(
+                    plan.naming,
+                    Naming::Name | Naming::Prefix(Family::Ipv4) | Naming::Preference(Family::Ipv4)
+                );
+                has_several && plan.has_low_server_limit()
+            },
+        },
+    ),
+    (
+        "`slowstart` only raises `maxconn`",
+        Exception {
+            name: "a server with `slowstart` and `maxconn` returns",
+            properties: &[Property::Shares],
+            applies: |plan, phase| {
+                plan.has_slow_start() && is_low(plan.servers[0].limit) && phase >= Phase::Settled
+            },
+        },
+    ),
+];
 
 /// Faults of chinthe that are not repaired yet. With `CHINTHE_STRICT=1` they fail the test.
 const KNOWN_FAILURES: &[Exception] = &[];
@@ -142,17 +157,21 @@ fn is_redispatched(plan: &Plan, phase: Phase) -> bool {
         && (Phase::BeforeEvent..=last).contains(&phase)
 }
 
+/// Whether a line of the report of `import` announces one of the exceptions.
+pub(super) fn is_announced_by(line: &str) -> bool {
+    REPORTED.iter().any(|(words, _)| line.contains(words))
+}
+
 /// The name of the exception that covers a difference.
 pub(super) fn find(
     sections: &[Plan],
     import_report: &str,
     difference: &Difference,
 ) -> Option<&'static str> {
-    let reported = if import_report.contains("`maxconn`") {
-        REPORTED
-    } else {
-        &[]
-    };
+    let reported = REPORTED
+        .iter()
+        .filter(|(words, _)| import_report.contains(words))
+        .map(|(_, exception)| exception);
     // At the limit of the process, the clients of one section wait for those of the other one.
     let is_involved =
         |plan: &&Plan| plan.own_ports.contains(&difference.port) || is_low(plan.limits.process);
@@ -177,7 +196,8 @@ pub(super) fn assert_that_the_guide_has_them() {
     let (_, table) = guide
         .split_once("## Differences from HAProxy")
         .expect("the guide has this heading");
-    for Exception { name, .. } in INTENDED.iter().chain(REPORTED) {
+    let reported = REPORTED.iter().map(|(_, exception)| exception);
+    for Exception { name, .. } in INTENDED.iter().chain(reported) {
         assert!(
             table.contains(&format!("\n| {name} |")),
             "the guide has no row for `{name}`"

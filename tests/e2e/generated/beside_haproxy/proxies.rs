@@ -11,7 +11,7 @@ use rustix::mount::mount_bind;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::plan::{AFFECTED, Event, Naming, Plan, Server};
-use super::{backends, haproxy_cfg};
+use super::{backends, exceptions, haproxy_cfg};
 use crate::generated::seeds;
 use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::harness::Outcome;
@@ -147,7 +147,7 @@ impl<'a> Proxies<'a> {
         })
     }
 
-    /// Writes haproxy.cfg and its import, in which only the limit of a name may need a decision.
+    /// Writes haproxy.cfg and its import, which may only report the known exceptions as changed.
     /// Returns the report of `import`.
     pub(super) fn write_files(
         &self,
@@ -164,7 +164,7 @@ impl<'a> Proxies<'a> {
         let report = String::from_utf8_lossy(&imported.stderr);
         let is_expected = |line: &str| {
             !line.contains("left out: ") && !line.contains("decide: ")
-                || line.contains("`maxconn` now counts for each address")
+                || exceptions::is_announced_by(line)
         };
         assert!(
             !imported.stdout.is_empty() && report.lines().all(is_expected),
