@@ -79,6 +79,8 @@ pub enum Input {
         failure: Option<CheckFailure>,
         /// How long ago the check began.
         age: Duration,
+        /// The check ran between two regular ones, so a failure doesn't count for `fall`.
+        is_extra: bool,
     },
     /// A health check has had the same result as several times before. Such a result doesn't wake
     /// the control loop, so `at` tells when the check began.

@@ -63,8 +63,8 @@ pub(super) fn start() -> Vec<u8> {
     let steps: [(InputKind, &[u8]); 6] = [
         (InputKind::Link, &[LinkState::Up as u8, 2, 0, 0, 0, 0, 1]),
         (InputKind::Listening, &[1]),
-        (InputKind::HealthChecked, &[0, 0, 0]),
-        (InputKind::HealthChecked, &[1, 0, 0]),
+        (InputKind::HealthChecked, &[0, 0, 0, 0]),
+        (InputKind::HealthChecked, &[1, 0, 0, 0]),
         (InputKind::FileChecked, &[0]),
         (InputKind::GuardRuns, &[1]),
     ];
@@ -290,6 +290,7 @@ impl Values<'_> {
                 address: Some(address),
                 failure,
                 age: self.duration()?,
+                is_extra: self.read()?,
             },
             InputKind::HealthRepeated => Input::HealthRepeated {
                 backend,

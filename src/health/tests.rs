@@ -92,6 +92,15 @@ async fn next(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
     }
 }
 
+async fn next_regular(reports: &mut Receiver<HealthReport>) -> HealthCheckResult {
+    loop {
+        let result = next(reports).await;
+        if !result.is_extra {
+            return result;
+        }
+    }
+}
+
 #[tokio::test]
 async fn all_backends_are_checked_after_the_start() {
     let (listener, open) = listener();
@@ -136,7 +145,10 @@ async fn a_requested_check_adds_no_failure_before_the_interval_is_over() {
     let (health, mut reports) = start(vec![target(ONE, &Endpoint::Address(closed), interval)]);
     next(&mut reports).await;
     health.check_now(ONE);
-    assert_eq!(next(&mut reports).await.outcome, Err(CheckFailure::Refused));
+    assert_eq!(
+        next_regular(&mut reports).await.outcome,
+        Err(CheckFailure::Refused)
+    );
     assert!(begun_at.elapsed() >= interval / 2);
 }
 
@@ -149,7 +161,7 @@ async fn a_requested_check_that_times_out_adds_no_failure_before_the_interval_is
     let (health, mut reports) = start(vec![target]);
     let first = next(&mut reports).await;
     health.check_now(ONE);
-    let second = next(&mut reports).await;
+    let second = next_regular(&mut reports).await;
     assert_eq!(second.outcome, Err(CheckFailure::Timeout));
     let first_ended_at = first.began_at + interval;
     assert!(second.began_at >= first_ended_at + interval * 9 / 10);
@@ -174,8 +186,10 @@ async fn a_requested_check_that_fails_is_repeated_before_the_interval_is_over() 
     let (health, mut reports) = start(vec![target]);
     assert!(next(&mut reports).await.outcome.is_ok());
     health.check_now(ONE);
-    assert!(next(&mut reports).await.outcome.is_err());
-    // The second failure doesn't count for `fall`, so it is not reported.
+    for _ in 0..2 {
+        let result = next(&mut reports).await;
+        assert!(result.outcome.is_err() && result.is_extra, "{result:?}");
+    }
     assert!(next(&mut reports).await.outcome.is_ok());
     server.join().unwrap();
 }

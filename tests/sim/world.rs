@@ -663,6 +663,7 @@ impl World {
                     address,
                     failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
                     age: Duration::ZERO,
+                    is_extra: false,
                 },
             );
         }

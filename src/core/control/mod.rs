@@ -42,7 +42,7 @@ use crate::model::{
 use crate::node::{Context, NodeState, Streak};
 use crate::paths;
 use crate::policy::{self, Contribution, NodeOrder, VipTests, group, placement};
-use crate::services::{Backend, CheckResult, Health, Pool, Pools, Service};
+use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
 /// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
@@ -377,14 +377,15 @@ impl Core {
                 address,
                 failure,
                 age,
+                is_extra,
             } => {
-                node.services.record_health_check(
-                    backend,
+                let run = CheckRun {
                     address,
-                    failure.as_ref(),
-                    now - age..now,
-                    effects,
-                );
+                    failure: failure.as_ref(),
+                    time: now - age..now,
+                    is_extra,
+                };
+                node.services.record_health_check(backend, &run, effects);
             }
             Input::HealthRepeated {
                 backend,
@@ -392,13 +393,13 @@ impl Core {
                 failure,
                 at,
             } => {
-                node.services.record_health_check(
-                    backend,
+                let run = CheckRun {
                     address,
-                    failure.as_ref(),
-                    at..now,
-                    effects,
-                );
+                    failure: failure.as_ref(),
+                    time: at..now,
+                    is_extra: false,
+                };
+                node.services.record_health_check(backend, &run, effects);
             }
             Input::Advised {
                 backend,

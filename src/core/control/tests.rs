@@ -194,6 +194,7 @@ impl TestNode {
             backend: backend(name),
             address: Some(address(1)),
             failure: (!success).then_some(crate::CheckFailure::Refused),
+            is_extra: false,
         });
     }
 
@@ -337,6 +338,7 @@ fn an_incomplete_round_waits_for_new_backends_too() {
         backend: backend("web1"),
         address: Some(address(1)),
         failure: None,
+        is_extra: false,
     };
     core.handle(checked, Time::ZERO);
     core.reload(settings(101, &["web1", "web3"], &[]), Time::ZERO);
@@ -672,6 +674,7 @@ fn the_instructions_for_a_health_result_do_not_grow_with_the_number_of_backends(
             backend,
             address,
             failure: (!success).then_some(crate::CheckFailure::Refused),
+            is_extra: false,
         });
         counted(
             &mut TestNode::holding(settings(100, &names, &[])),

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::endpoint::Endpoint;
+use super::endpoint::{CheckRun, Endpoint};
 use crate::members::Views;
 use crate::model::{
     AdminState, Advice, BackendAddress, BackendId, BackendSettings, CheckFailure, MemberId,
@@ -133,10 +133,8 @@ impl Backend {
     /// the backend's use changes.
     pub(super) fn record_check(
         &mut self,
-        address: Option<SocketAddr>,
-        failure: Option<&CheckFailure>,
+        run: &CheckRun<'_>,
         me: MemberId,
-        now: Time,
     ) -> Option<VerdictChange> {
         if self.admin == AdminState::Maint {
             // Ignore the result of a check that began before the maintenance.
@@ -144,8 +142,8 @@ impl Backend {
         }
         let slow_start = self.settings.slow_start;
         self.change(me, |backend| {
-            for endpoint in backend.endpoints_at(address) {
-                endpoint.record_check(failure, slow_start, now);
+            for endpoint in backend.endpoints_at(run.address) {
+                endpoint.record_check(run, slow_start);
             }
         })
     }
@@ -600,10 +598,8 @@ mod tests {
 
         fn check_host(&mut self, host: u8, success: bool) -> Option<VerdictChange> {
             self.record_check(
-                Some(address(host)),
-                (!success).then_some(&CheckFailure::Refused),
+                &CheckRun::regular(Some(address(host)), success, Time::ZERO),
                 ME,
-                Time::ZERO,
             )
         }
     }
@@ -749,7 +745,7 @@ mod tests {
     fn a_name_without_an_address_is_down_until_an_address_is_up() {
         let mut backend = Backend::new(&settings(Duration::ZERO));
         assert!(!backend.is_round_complete());
-        let change = backend.record_check(None, Some(&CheckFailure::Refused), ME, Time::ZERO);
+        let change = backend.record_check(&CheckRun::regular(None, false, Time::ZERO), ME);
         assert_eq!(change.map(|change| change.to), Some(Verdict::Down));
         assert!(backend.is_round_complete() && backend.targets().is_empty());
         assert_eq!(
@@ -864,12 +860,7 @@ mod tests {
         let mut backend = Backend::new(&settings(Duration::from_secs(90)));
         backend.look_up(&[(1, 0, 1)]);
         let mut check = |success: bool, now| {
-            backend.record_check(
-                Some(address(1)),
-                (!success).then_some(&CheckFailure::Refused),
-                ME,
-                now,
-            );
+            backend.record_check(&CheckRun::regular(Some(address(1)), success, now), ME);
             backend.targets()
         };
         assert_eq!(

@@ -1,6 +1,7 @@
 //! One address of a backend: its health on this node, and its share of the backend's connections.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +10,31 @@ use super::Health;
 use crate::model::{
     Advice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time, Verdict,
 };
+
+/// A health check that has ended.
+pub(crate) struct CheckRun<'a> {
+    /// The address that was checked; `None` if the backend's name has none yet.
+    pub(crate) address: Option<SocketAddr>,
+    /// `None` if the check has succeeded.
+    pub(crate) failure: Option<&'a CheckFailure>,
+    /// From the start of the check to its end.
+    pub(crate) time: Range<Time>,
+    /// The check ran between two regular ones, so a failure doesn't count for `fall`.
+    pub(crate) is_extra: bool,
+}
+
+#[cfg(test)]
+impl CheckRun<'_> {
+    /// A regular check that has passed, or was refused, and took no time.
+    pub(super) fn regular(address: Option<SocketAddr>, success: bool, at: Time) -> Self {
+        Self {
+            address,
+            failure: (!success).then_some(&CheckFailure::Refused),
+            time: at..at,
+            is_extra: false,
+        }
+    }
+}
 
 /// One address of a backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -33,7 +59,8 @@ pub struct Endpoint {
     /// When the latest health check or client's connection began, if it has failed or the agent
     /// refuses clients.
     pub(super) failed_at: Option<Time>,
-    /// How many health checks in a row have had the same result as the last one.
+    /// How many health checks in a row have had the same result as the last one, without extra
+    /// checks that have failed.
     equal_results: u32,
     /// A health check of this endpoint has ended since the current round of checks started.
     pub(super) checked_in_round: bool,
@@ -102,23 +129,24 @@ impl Endpoint {
     }
 
     /// Records the result of a health check.
-    pub(super) fn record_check(
-        &mut self,
-        failure: Option<&CheckFailure>,
-        slow_start: Duration,
-        now: Time,
-    ) {
-        let success = failure.is_none();
-        self.record_failure(failure);
+    ///
+    /// Only regular checks mark an endpoint as down. An extra check follows each failed client, so it
+    /// sees every short restart. If it counted, such a restart would cost the time of `rise`, close
+    /// connections and switch to a backup, although `interval` and `fall` are set to ignore it.
+    pub(super) fn record_check(&mut self, run: &CheckRun<'_>, slow_start: Duration) {
+        let success = run.failure.is_none();
+        let counts = success || !run.is_extra || self.health.verdict() != Verdict::Up;
+        self.record_failure(run.failure);
         self.was_up = self.has_been_up();
         self.checked_in_round = true;
-        let is_equal = self.last_check_failed != success;
-        self.equal_results = if is_equal {
-            self.equal_results.saturating_add(1)
-        } else {
-            1
-        };
+        if self.last_check_failed == success {
+            self.equal_results = 0;
+        }
         self.last_check_failed = !success;
+        if !counts {
+            return;
+        }
+        self.equal_results = self.equal_results.saturating_add(1);
         if success {
             self.ejected = false;
         }
@@ -129,7 +157,7 @@ impl Endpoint {
         let starts_slowly = is_up && self.is_cold && !slow_start.is_zero();
         self.is_cold = !is_up;
         self.step = if starts_slowly { 1 } else { STEPS };
-        self.next_step_at = starts_slowly.then(|| now + slow_start / (STEPS - 1));
+        self.next_step_at = starts_slowly.then(|| run.time.end + slow_start / (STEPS - 1));
     }
 
     pub(super) fn record_failure(&mut self, failure: Option<&CheckFailure>) {

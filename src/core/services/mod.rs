@@ -13,14 +13,13 @@ mod set;
 mod tally;
 
 pub use self::backend::Backend;
+pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
 pub use self::pool::{EndpointId, EndpointState, Pool, PoolTarget, Pools};
 pub(crate) use self::set::Services;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,8 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use self::tally::Tally;
 use crate::model::{
-    AdminState, BackendId, CheckFailure, MemberId, ServiceId, ServiceSettings, Time, Verdict,
-    VerdictChange,
+    AdminState, BackendId, MemberId, ServiceId, ServiceSettings, Time, Verdict, VerdictChange,
 };
 
 /// When failed client connections have ejected the last backend of a service, this node checks all
@@ -271,22 +269,23 @@ impl Service {
     pub(crate) fn record_check(
         &mut self,
         position: usize,
-        address: Option<SocketAddr>,
-        failure: Option<&CheckFailure>,
+        run: &CheckRun<'_>,
         me: MemberId,
-        run: Range<Time>,
     ) -> Option<VerdictChange> {
+        let CheckRun {
+            address, failure, ..
+        } = *run;
         self.awaited_checks.remove(&self.backends[position].id());
         let mut change = None;
         let is_usual = failure.is_none() && self.tally.usable > 0;
         if !is_usual || !self.backends[position].is_unchanged_by(address, failure) {
             change = self.change_backend(position, |backend| {
-                backend.record_attempt(address, failure.is_some(), run.start);
-                backend.record_check(address, failure, me, run.end)
+                backend.record_attempt(address, failure.is_some(), run.time.start);
+                backend.record_check(run, me)
             });
         }
         if failure.is_none() && self.backends[position].is_usable() {
-            self.reached_at = self.reached_at.max(Some(run.start));
+            self.reached_at = self.reached_at.max(Some(run.time.start));
         }
         change
     }
@@ -304,7 +303,7 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
+    use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
     use super::backend::AdminChange;
     use super::*;
@@ -315,13 +314,8 @@ mod tests {
 
     impl Service {
         fn check(&mut self, position: usize, success: bool) -> Option<VerdictChange> {
-            self.record_check(
-                position,
-                Some(ADDRESS),
-                (!success).then_some(&CheckFailure::Refused),
-                ME,
-                Time::ZERO..Time::ZERO,
-            )
+            let run = CheckRun::regular(Some(ADDRESS), success, Time::ZERO);
+            self.record_check(position, &run, ME)
         }
 
         fn eject(&mut self, position: usize) -> bool {
@@ -389,6 +383,26 @@ mod tests {
         assert_eq!(service.is_healthy(), Some(false));
         assert!(service.check(1, true).is_some());
         assert_eq!(service.is_healthy(), Some(true));
+    }
+
+    #[test]
+    fn only_regular_checks_mark_a_backend_as_down() {
+        let mut service = service(1);
+        service.check(0, true);
+        let extra = CheckRun {
+            is_extra: true,
+            ..CheckRun::regular(Some(ADDRESS), false, Time::ZERO)
+        };
+        for _ in 0..3 {
+            for _ in 0..5 {
+                service.record_check(0, &extra, ME);
+            }
+            let backend = &service.backends()[0];
+            assert_eq!(backend.verdict(), Verdict::Up);
+            assert!(backend.last_checks_failed() && !backend.is_confirmed());
+            service.check(0, false);
+        }
+        assert_eq!(service.backends()[0].verdict(), Verdict::Down);
     }
 
     #[test]
@@ -464,10 +478,8 @@ mod tests {
                 let change = |backend: &mut Backend| match events % 6 {
                     0 | 1 => {
                         _ = backend.record_check(
-                            Some(ADDRESS),
-                            (events % 6 != 0).then_some(&CheckFailure::Refused),
+                            &CheckRun::regular(Some(ADDRESS), events % 6 == 0, Time::ZERO),
                             ME,
-                            Time::ZERO,
                         );
                     }
                     2 => _ = backend.eject(ADDRESS),

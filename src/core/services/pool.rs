@@ -530,7 +530,8 @@ fn with_whole_weights(targets: &[(PoolTarget, f64)], balance: Balance) -> Vec<Po
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{BackendSettings, CheckFailure, Time};
+    use crate::model::{BackendSettings, Time};
+    use crate::services::CheckRun;
 
     #[test]
     fn a_holder_has_another_writer_if_its_first_backend_that_is_up_is_another_one() {
@@ -564,13 +565,8 @@ mod tests {
         ] {
             let mut service = Service::new(settings);
             for (position, success) in [false, true, true].into_iter().enumerate() {
-                service.record_check(
-                    position,
-                    Some(address),
-                    (!success).then_some(&CheckFailure::Refused),
-                    me,
-                    Time::ZERO..Time::ZERO,
-                );
+                let run = CheckRun::regular(Some(address), success, Time::ZERO);
+                service.record_check(position, &run, me);
             }
             service.record_views(holder, &verdicts);
             assert_eq!(

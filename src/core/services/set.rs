@@ -3,13 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use super::backend::AdminChange;
-use super::{Backend, CheckResult, Health, Service};
+use super::{Backend, CheckResult, CheckRun, Health, Service};
 use crate::event::{Effects, Output};
 use crate::model::{
     Advice, BackendId, CheckFailure, CheckId, CheckSettings, CommandFailure, MemberId, Overrides,
@@ -138,9 +137,7 @@ impl Services {
     pub(crate) fn record_health_check(
         &mut self,
         id: BackendId,
-        address: Option<SocketAddr>,
-        failure: Option<&CheckFailure>,
-        run: Range<Time>,
+        run: &CheckRun<'_>,
         effects: &mut Effects,
     ) {
         let Some(&(service, position)) = self.positions.backends.get(&id) else {
@@ -148,11 +145,7 @@ impl Services {
         };
         let service = &mut self.list[service];
         let tally = service.tally;
-        report(
-            id,
-            service.record_check(position, address, failure, self.me, run),
-            effects,
-        );
+        report(id, service.record_check(position, run, self.me), effects);
         effects.wakes_all_vips |= service.tally != tally;
     }
 

@@ -74,6 +74,8 @@ pub struct HealthCheckResult {
     /// The result is not urgent: the check was not requested, and has only repeated the result before
     /// it and the core's verdict.
     pub is_repeated: bool,
+    /// The check ran between two regular ones, so a failure doesn't count for `fall`.
+    pub is_extra: bool,
 }
 
 /// The addresses of a backend that are down. `None` stands for a name without an address.
@@ -230,17 +232,16 @@ impl AddressCheck {
             let outcome = outcome.map(|_| started_at.elapsed());
             let success = outcome.is_ok();
             let run = started_at..Instant::now();
-            if schedule.record(run, success, self.is_down()) {
-                let is_repeated =
-                    last.replace(success) == Some(success) && success != self.is_down();
-                (self.report)(HealthReport::Backend(HealthCheckResult {
-                    backend,
-                    address,
-                    outcome,
-                    began_at: started_at.into_std(),
-                    is_repeated,
-                }));
-            }
+            let is_extra = schedule.record(run, success, self.is_down());
+            let is_repeated = last.replace(success) == Some(success) && success != self.is_down();
+            (self.report)(HealthReport::Backend(HealthCheckResult {
+                backend,
+                address,
+                outcome,
+                began_at: started_at.into_std(),
+                is_repeated: is_repeated && !is_extra,
+                is_extra,
+            }));
 
             // The core's verdict on this result arrives during the pause, and can change its length.
             loop {

@@ -1,12 +1,11 @@
-//! When the health checks of one address begin, and which of their results count.
+//! When the health checks of one address begin.
 //!
 //! A *regular* check begins after the configured interval. An *extra* check begins earlier, because
 //! the control loop has requested one. An extra check that fails is repeated until a check succeeds
 //! or the address is down.
 //!
-//! Extra checks don't change how long a fault has to last until an address is down. After a failure,
-//! the next failure counts for `fall` only if its check has begun after the interval. An extra
-//! check that would delay that regular check is left out.
+//! Extra checks don't change when a failing address is down: their failures don't count for `fall`,
+//! and move no regular check. An extra check that still runs when a regular one is due replaces it.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -27,8 +26,10 @@ const STEPS_PER_INTERVAL: u32 = 100;
 /// The schedule of the health checks of one address. In each method, `is_down` is the core's verdict.
 pub(super) struct Schedule<'a> {
     check: &'a HealthCheck,
-    /// When the latest check has ended whose result has counted.
-    counted_at: Instant,
+    /// The latest check that has counted for `rise` or `fall`: its end, and whether it has succeeded.
+    counted: Option<(Instant, bool)>,
+    /// When the first check is due.
+    first_at: Instant,
     /// How long the latest check took, if it has failed.
     failed_after: Option<Duration>,
     /// When the next extra check is due.
@@ -43,7 +44,8 @@ impl<'a> Schedule<'a> {
     pub(super) fn new(check: &'a HealthCheck, now: Instant) -> Self {
         Self {
             check,
-            counted_at: now,
+            counted: None,
+            first_at: now,
             failed_after: None,
             extra_at: None,
             may_repeat_at: now,
@@ -55,12 +57,11 @@ impl<'a> Schedule<'a> {
         self.extra_at = Some(now.max(self.may_repeat_at));
     }
 
-    /// Records a check that has ended. Returns whether its result counts for `rise` or `fall`.
+    /// Records a check that has ended. Returns whether it was an extra one.
     pub(super) fn record(&mut self, run: Range<Instant>, success: bool, is_down: bool) -> bool {
-        let is_early = self.failed_after.is_some() && run.start < self.regular_check_at(is_down);
-        let counts = success || is_down || !is_early;
-        if counts {
-            self.counted_at = run.end;
+        let is_extra = run.end < self.regular_check_at(is_down);
+        if success || is_down || !is_extra {
+            self.counted = Some((run.end, success));
         }
         self.failed_after = (!success).then(|| run.end - run.start);
         if self.extra_at.take().is_some() {
@@ -69,7 +70,7 @@ impl<'a> Schedule<'a> {
                 self.extra_at = Some(run.end + RETRY_INTERVAL);
             }
         }
-        counts
+        is_extra
     }
 
     /// When the next check begins. The time may have passed.
@@ -78,7 +79,8 @@ impl<'a> Schedule<'a> {
         let Some(extra_at) = self.extra_at else {
             return regular_at;
         };
-        // Checks of one address never overlap, and the extra one may take as long as the last failure.
+        // An extra check that replaced the regular one would bring two failures closer together. It
+        // may take as long as the last failure.
         let duration = self.failed_after.filter(|_| !is_down).unwrap_or_default();
         if extra_at + duration < regular_at {
             extra_at
@@ -90,12 +92,15 @@ impl<'a> Schedule<'a> {
     /// A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take
     /// little time.
     fn regular_check_at(&self, is_down: bool) -> Instant {
-        let pause = match (is_down, self.failed_after.is_some()) {
-            (false, false) => self.check.interval,
-            (true, true) => self.check.interval_down,
-            (false, true) | (true, false) => self.check.interval_fast,
+        let Some((ended_at, success)) = self.counted else {
+            return self.first_at;
         };
-        end_of_pause(self.counted_at, pause)
+        let pause = match (is_down, success) {
+            (false, true) => self.check.interval,
+            (true, false) => self.check.interval_down,
+            (false, false) | (true, true) => self.check.interval_fast,
+        };
+        end_of_pause(ended_at, pause)
     }
 }
 
@@ -141,7 +146,7 @@ mod tests {
                 break;
             }
             let ended_at = began_at + duration;
-            if schedule.record(began_at..ended_at, false, false) {
+            if !schedule.record(began_at..ended_at, false, false) {
                 counted.push(began_at..ended_at);
             }
             began_at = schedule.next_check_at(false).max(ended_at);
@@ -183,6 +188,24 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_failed_extra_check_does_not_begin_the_fast_interval() {
+        let hour = Duration::from_secs(3600);
+        let check = HealthCheck {
+            interval: hour,
+            interval_fast: 100 * MILLISECOND,
+            ..HealthCheck::default()
+        };
+        let mut now = Instant::now();
+        let mut schedule = Schedule::new(&check, now);
+        schedule.record(now..now, true, false);
+        schedule.request(now);
+        for _ in 0..FALL {
+            now = schedule.next_check_at(false);
+            assert!(schedule.record(now..now, false, false), "it is extra");
+        }
+    }
+
     proptest! {
         #[test]
         fn requests_bring_a_verdict_neither_sooner_nor_later(
@@ -194,8 +217,9 @@ mod tests {
             let interval = MILLISECOND * interval;
             let step = interval / STEPS_PER_INTERVAL;
             let durations = [shortest, shortest + spread].map(|time| MILLISECOND * time);
-            // An extra check that takes longer than the one before can delay the regular one.
-            let allowed = interval - step..=interval + step + MILLISECOND * spread;
+            // An extra check that takes longer than the one before can replace the regular one.
+            let shortest_pause = if spread == 0 { interval.saturating_sub(step) } else { Duration::ZERO };
+            let allowed = shortest_pause..=interval + step;
             for pair in counted_failures(interval, durations, requests).windows(2) {
                 let pause = pair[1].start - pair[0].end;
                 prop_assert!(allowed.contains(&pause), "{pause:?}");

@@ -278,6 +278,7 @@ mod tests {
                 outcome,
                 began_at: std::time::Instant::now(),
                 is_repeated,
+                is_extra: false,
             };
             sender.send(Notification::Health(HealthReport::Backend(result)));
             assert_eq!(rustix::io::read(&inbox, &mut [0; 8]).is_ok(), wakes);

@@ -164,6 +164,7 @@ pub(super) fn read_health_check(
         address,
         began_at,
         is_repeated,
+        is_extra,
         ..
     } = *result;
     let (service, backend) = core.backend(id)?;
@@ -197,6 +198,7 @@ pub(super) fn read_health_check(
             address,
             failure,
             age,
+            is_extra,
         }
     })
 }

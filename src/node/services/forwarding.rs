@@ -626,6 +626,7 @@ mod tests {
                     backend,
                     address,
                     failure: None,
+                    is_extra: false,
                 },
                 Time::ZERO,
             );
@@ -672,6 +673,7 @@ mod tests {
                 backend: id,
                 address: Some(backend),
                 failure: None,
+                is_extra: false,
             },
             Time::ZERO,
         );

@@ -52,6 +52,7 @@ fn one_backup_is_used_while_all_other_backends_are_down() {
                 backend,
                 address,
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+                is_extra: false,
             },
             Time::ZERO,
         );
@@ -92,6 +93,7 @@ fn check(core: &mut Core, host: u8, success: bool) {
             backend,
             address: Some(address(host)),
             failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+            is_extra: false,
         },
         Time::ZERO,
     );
@@ -177,6 +179,7 @@ fn with_source_the_failure_of_one_server_changes_no_other_target() {
         backend,
         address: Some(address(host)),
         failure,
+        is_extra: false,
     };
     let mut targets_after = |input| {
         core.handle(input, Time::ZERO);
@@ -233,6 +236,7 @@ fn two_backends_at_one_address_have_their_own_connections() {
                     backend,
                     address,
                     failure,
+                    is_extra: false,
                 },
                 Time::ZERO,
             );
@@ -268,6 +272,7 @@ fn connections_to_a_backend_that_is_down_are_closed_if_the_service_asks_for_it()
                     backend,
                     address,
                     failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+                    is_extra: false,
                 },
                 Time::ZERO,
             );
@@ -300,6 +305,7 @@ fn connections_to_a_backup_are_closed_when_a_backend_before_it_returns() {
                 backend,
                 address: Some(address(host)),
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+                is_extra: false,
             },
             Time::ZERO,
         );
@@ -331,6 +337,7 @@ fn with_first_and_source_unchecked_backends_keep_their_places() {
                 backend,
                 address,
                 failure: None,
+                is_extra: false,
             },
             Time::ZERO,
         );
@@ -360,6 +367,7 @@ fn backends_without_a_check_all_get_the_first_clients() {
             backend,
             address,
             failure: None,
+            is_extra: false,
         },
         Time::ZERO,
     );
@@ -383,6 +391,7 @@ fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
                 backend,
                 address,
                 failure: None,
+                is_extra: false,
             },
             Time::ZERO,
         );
@@ -414,6 +423,7 @@ fn the_addresses_of_a_name_share_the_weight_of_their_backend() {
                 backend: many,
                 address,
                 failure: None,
+                is_extra: false,
             },
             Time::ZERO,
         );
@@ -446,6 +456,7 @@ fn the_share_of_a_backend_that_is_up_again_grows_during_its_slow_start() {
                 backend,
                 address,
                 failure: (!success).then_some(chinthe_core::CheckFailure::Refused),
+                is_extra: false,
             },
             Time::ZERO,
         );

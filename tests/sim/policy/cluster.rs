@@ -554,6 +554,7 @@ impl Cluster<'_> {
                     address: Some(backend_address(backend)),
                     failure: (!run.passes).then_some(CheckFailure::Refused),
                     age,
+                    is_extra: false,
                 };
                 self.input(node, input);
                 if self.daemon(node).running.remove(&run.probe) == Some(true) {

@@ -184,6 +184,7 @@ impl Pair {
                 backend,
                 address,
                 failure: failure.cloned(),
+                is_extra: false,
             });
         }
     }
@@ -220,6 +221,7 @@ impl Pair {
                 backend: backend_id("myweb", "web1"),
                 address: address.parse().ok(),
                 failure: failure.cloned(),
+                is_extra: false,
             });
         }
     }
@@ -336,6 +338,7 @@ fn one_failed_check_of_each_backend_is_no_outage_but_two_are() {
                 backend: backend_id("myweb", &format!("web{number}")),
                 address: Some(([192, 168, 56, 10 + number], 80).into()),
                 failure: Some(CheckFailure::Status(503)),
+                is_extra: false,
             });
         }
         assert_eq!(pair.kinds(), expected);
@@ -989,6 +992,7 @@ fn a_backend_without_a_check_is_not_said_to_fail_one() {
         backend: backend_id("myweb", "web1"),
         address: Some(([192, 168, 56, 11], 80).into()),
         failure: Some(CheckFailure::Refused),
+        is_extra: false,
     });
     let message = &pair.messages()[0];
     assert!(
