@@ -357,6 +357,18 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
+  - name: clients wait for a failing primary beside a healthy backup
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_outage{cluster="c",node="a",service="s",cause="no_backend"}', values: 1x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
   - name: a service that is down for another reason blames no backend
     interval: 1m
     input_series:

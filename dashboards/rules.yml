@@ -331,13 +331,14 @@ groups:
 
       # Services
       - alert: ChintheServiceEmpty
-        # The problem of a single node counts only if that node turns clients away.
+        # The problem of a single node counts only if that node gets clients, or has turned some away.
         expr: |
           group by (cluster, service) (
             label_replace(chinthe_node_problems{kind="service_without_backend"}, "service", "$1", "subject", "(.+)")
               and on (cluster, node, service) (
                 chinthe_service_up unless on (cluster, service) chinthe_service_up == 1
                   or increase(chinthe_service_connections_rejected_total{reason="no_backend"}[5m]) > 0
+                  or chinthe_outage{cause="no_backend"} == 1
               )
           )
         for: 30s
@@ -346,7 +347,7 @@ groups:
           summary: "A service has no usable backend."
           description: >-
             {{ $labels.service }} of {{ $labels.cluster }} has no usable backend.
-            The service is down: its clients are turned away.
+            The service is down: its clients wait or are turned away.
           runbook_url: RUNBOOK.md#chinthe-service-empty
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceSilent

@@ -572,6 +572,7 @@ impl Search<'_> {
         // that a reload has added may not have been checked yet. Also report it if the proxy turns
         // clients away, which happens when backends pass their checks but refuse connections.
         if !is_served && service.is_healthy().is_some()
+            || self.awaits_verdict(service)
             || incidents.turns_clients_away(service.id(), *now)
             || self.is_still_full(service)
         {
@@ -671,6 +672,22 @@ impl Search<'_> {
                 service: Some(configured.name.clone()),
             });
         }
+    }
+
+    /// Whether each backend that clients may get has failed a client and a health check. A backup
+    /// serves no client until the checks have marked these backends as down, which can take minutes.
+    fn awaits_verdict(&self, service: &Service) -> bool {
+        let is_failing = |backend: &Backend| {
+            backend.verdict() == Verdict::Up && backend.has_failed() && backend.keeps_failing()
+        };
+        let failing = service.backends().iter().filter(|one| is_failing(one));
+        let failing: BTreeSet<_> = failing.map(Backend::id).collect();
+        if failing.is_empty() {
+            return false;
+        }
+        let pool = self.snapshot.core.pool(service.id()).unwrap_or_default();
+        let in_use = pool.backends_in_use();
+        !in_use.is_empty() && in_use.is_subset(&failing)
     }
 
     /// Whether a client was turned away, and no place has been free since. The next client of a quiet

@@ -346,6 +346,25 @@ fn one_failed_check_of_each_backend_is_no_outage_but_two_are() {
 }
 
 #[test]
+fn a_failing_primary_is_an_outage_until_its_backup_gets_the_clients() {
+    let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
+    let backend = backend_id("myweb", "web1");
+    let address = ([192, 168, 56, 11], 80).into();
+    pair.handle(Input::ConnectFailed { backend, address });
+    assert_eq!(pair.kinds(), [""; 0], "one client's failure proves little");
+    pair.handle(Input::HealthChecked {
+        age: Duration::ZERO,
+        backend,
+        address: Some(address),
+        failure: Some(CheckFailure::Timeout),
+        is_extra: true,
+    });
+    assert_eq!(pair.kinds(), ["service_without_backend"]);
+    pair.check(1, Some(&CheckFailure::Timeout));
+    assert_eq!(pair.kinds(), ["backend_down"]);
+}
+
+#[test]
 fn a_stopping_node_is_not_said_to_wait_for_anything() {
     let mut pair = Pair::new();
     pair.handle(Input::Shutdown);
