@@ -67,7 +67,7 @@ enum Stage {
     /// The backends are full, drained or unchecked. This lasts for the queue timeout at most.
     Queued(Box<Queued>),
     /// The backends that the client may get have failed, but their health checks count them as up.
-    /// The client tries them again and again, for [`WorkerContext::retry_time`].
+    /// The client tries them again and again, for [`Connection::retry_time`].
     AwaitingVerdict {
         retry_at: Time,
         queued_for: Duration,
@@ -91,6 +91,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// A client without another backend tries a silent one for at least this time. TCP repeats a lost
 /// SYN after 1 s (RFC 6298, section 2.1), so a shorter connect timeout says nothing about the backend.
 const LOST_SYN_TIME: Duration = Duration::from_millis(1500);
+
+/// A client that has ended its stream waits this many connect timeouts for a verdict at most. `HAProxy`
+/// makes as many attempts with its default `retries`.
+const ATTEMPTS_AFTER_END_OF_STREAM: u32 = 4;
 
 #[derive(Debug)]
 struct Connecting {
@@ -608,7 +612,22 @@ impl Connection {
     }
 
     fn verdict_deadline(&self, queued_for: Duration, context: &WorkerContext) -> Time {
-        self.accepted_at + queued_for + context.retry_time(self.service)
+        self.accepted_at + queued_for + self.retry_time(context)
+    }
+
+    /// For how long this client begins new attempts.
+    ///
+    /// A client that has sent its request and its end of stream may wait for the reply, or may have
+    /// given up. TCP doesn't tell these apart. A verdict can take minutes, and a backup must not get
+    /// requests that their clients have long counted as failed.
+    #[cold]
+    fn retry_time(&self, context: &WorkerContext) -> Duration {
+        let time = context.retry_time(self.service);
+        if !self.client.has_ended() {
+            return time;
+        }
+        let connect = context.timeouts(self.service).connect;
+        time.min(connect.saturating_mul(ATTEMPTS_AFTER_END_OF_STREAM))
     }
 
     /// Waits for a place at a backend. A new client of a service that is down doesn't wait.
@@ -867,6 +886,7 @@ impl Connection {
         slot: usize,
         context: &mut WorkerContext,
     ) -> Outcome {
+        let retry_time = self.retry_time(context).max(LOST_SYN_TIME);
         let Stage::Connecting(connecting) = &mut self.stage else {
             return Outcome::Wait;
         };
@@ -878,8 +898,7 @@ impl Connection {
             || attempt.is_overdue() && reason != ConnectFailure::Refused;
         let target = attempt.target;
         let tried_for = context.now.since(self.accepted_at + connecting.queued_for);
-        let may_answer =
-            was_silent && tried_for < context.retry_time(self.service).max(LOST_SYN_TIME);
+        let may_answer = was_silent && tried_for < retry_time;
         if may_answer
             && connecting
                 .selection

@@ -5,8 +5,8 @@ use std::net::{Shutdown, TcpListener};
 use std::time::{Duration, Instant};
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, read_to_end, refusing, reset, targets,
-    wait_until,
+    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, SilentBackend, read_to_end, refusing,
+    reset, targets, wait_until,
 };
 use crate::{Pool, PoolTarget, ProxyReport, Rejection};
 use chinthe_config::Timeouts;
@@ -279,5 +279,30 @@ fn a_client_that_leaves_between_two_retries_does_not_wait_any_more() {
         wait_for_waiting(&service, 1);
         leave(client);
         service.wait_until_idle();
+    }
+}
+
+#[test]
+fn only_a_client_that_has_not_ended_its_stream_waits_for_a_late_verdict() {
+    let (refuses, _socket) = refusing();
+    let silent = SilentBackend::new();
+    for primary in [refuses, silent.address] {
+        let mut setup = with_queue_timeout(LONG);
+        setup.timeouts.connect = Duration::from_millis(100);
+        let service = setup.start(&[]);
+        let pool_of = |address| Pool {
+            targets: targets(&[(address, 1)]),
+            verdict_time: LONG * 2,
+            ..Pool::default()
+        };
+        service.set_pool(&pool_of(primary));
+        let mut patient = service.connect();
+        let mut gone = service.connect();
+        gone.write_all(b"stale").unwrap();
+        gone.shutdown(Shutdown::Write).unwrap();
+        assert_eq!(read_to_end(&mut gone), "");
+        let backup = Backend::greeting("backup");
+        service.set_pool(&pool_of(backup.address));
+        assert_eq!(read_to_end(&mut patient), "backup");
     }
 }
