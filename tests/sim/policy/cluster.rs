@@ -62,6 +62,8 @@ struct Daemon {
     probes: BTreeMap<Probe, u64>,
     /// The health checks that run now, each with whether the core has requested another run.
     running: BTreeMap<Probe, bool>,
+    /// When the next regular health check of each backend is due.
+    regular_checks: BTreeMap<usize, Time>,
     paths: BTreeMap<u64, (Check, Option<Outcome>)>,
     reaches_gateway: Option<bool>,
     clients_due_at: Time,
@@ -446,6 +448,7 @@ impl Cluster<'_> {
             wakes_at: self.now,
             probes: BTreeMap::new(),
             running: BTreeMap::new(),
+            regular_checks: BTreeMap::new(),
             paths: BTreeMap::new(),
             reaches_gateway: None,
             clients_due_at: self.now,
@@ -548,25 +551,40 @@ impl Cluster<'_> {
                 }
                 self.setup.checks[check].interval
             }
-            Probe::Backend(backend) => {
-                let input = Input::HealthChecked {
-                    backend: backend_id(backend),
-                    address: Some(backend_address(backend)),
-                    failure: (!run.passes).then_some(CheckFailure::Refused),
-                    age,
-                    is_extra: false,
-                };
-                self.input(node, input);
-                if self.daemon(node).running.remove(&run.probe) == Some(true) {
-                    return self.start_run(node, run.probe);
-                }
-                self.setup.health_check.interval
-            }
+            Probe::Backend(backend) => return self.end_health_check(node, backend, run),
             Probe::Path(number) => return self.end_path_check(node, number, run),
         };
         // The variation lets the phases of the nodes drift apart.
         let delay = self.random.between(interval * 4 / 5, interval);
         self.start_run_after(delay, node, run.probe);
+    }
+
+    /// A requested check that fails is repeated each second, and doesn't move the regular checks.
+    fn end_health_check(&mut self, node: usize, backend: usize, run: Run) {
+        let now = self.now;
+        let interval = self.setup.health_check.interval;
+        let next_regular = now + self.random.between(interval * 4 / 5, interval);
+        let due_at = self.daemon(node).regular_checks.entry(backend);
+        let due_at = due_at.or_insert(now);
+        let is_extra = now < *due_at;
+        let next_at = if is_extra && !run.passes {
+            (*due_at).min(now + Duration::from_secs(1))
+        } else {
+            *due_at = next_regular;
+            next_regular
+        };
+        let input = Input::HealthChecked {
+            backend: backend_id(backend),
+            address: Some(backend_address(backend)),
+            failure: (!run.passes).then_some(CheckFailure::Refused),
+            age: now.since(run.began_at),
+            is_extra,
+        };
+        self.input(node, input);
+        if self.daemon(node).running.remove(&run.probe) == Some(true) {
+            return self.start_run(node, run.probe);
+        }
+        self.start_run_after(next_at.since(now), node, run.probe);
     }
 
     fn replace_path_checks(&mut self, node: usize, checks: BTreeMap<u64, Check>) {
