@@ -39,6 +39,14 @@ const MISSING: &[Act] = &[
     Close,
 ];
 const WEB: Option<Script> = Some(&[GOOD]);
+/// A node with a VIP runs an extra check when it has learned the state of its link. The failures come
+/// after that, because only regular checks count for `fall`.
+const FAILS_TWICE_LATER: Option<Script> = Some(&{
+    let mut replies = [GOOD; 22];
+    replies[20] = BAD;
+    replies[21] = BAD;
+    replies
+});
 const SECURE_WEB: Option<Script> = Some(&[&[Tls, Read, OK, Close]]);
 const STATUS: Act = Send(b"HTTP/1.1 200 OK\r\n");
 const UNTIL_END: Act = Send(b"HTTP/1.0 200 OK\r\n\r\nready");
@@ -287,8 +295,8 @@ pub(super) const KEEPALIVED: &[Row] = &[
     ("HTTP_GET { url { path / | regex ready | regex_no_match } }", WEB, Down),
     ("HTTP_GET { url { path / | regex broken | regex_no_match } }", WEB, Up),
     ("HTTP_GET { virtualhost a | url { path /a } | url { path /b | virtualhost b } | delay_loop 0.1 }", Some(&[GOOD, BAD]), Down),
-    ("HTTP_GET { url { path / } | delay_loop 0.1 | retry 2 | delay_before_retry 0.1 }", Some(&[GOOD, BAD, BAD]), Up),
-    ("HTTP_GET { url { path / } | delay_loop 0.1 | nb_get_retry 1 | delay_before_retry 0.1 }", Some(&[GOOD, BAD, BAD]), Down),
+    ("HTTP_GET { url { path / } | delay_loop 0.1 | retry 2 | delay_before_retry 0.1 }", FAILS_TWICE_LATER, Up),
+    ("HTTP_GET { url { path / } | delay_loop 0.1 | nb_get_retry 1 | delay_before_retry 0.1 }", FAILS_TWICE_LATER, Down),
     ("HTTP_GET { url { path / } | delay_loop 0.1 | delay_before_retry 0.1 }", Some(&[BAD, GOOD]), Down),
     ("HTTP_GET { url { path / } | delay_loop 0.1 | delay_before_retry 0.1 }", Some(&[BAD, GOOD, GOOD]), Up),
     ("SSL_GET { url { path / } | virtualhost a.example }", SECURE_WEB, Up),
