@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::process::{Child, Stdio};
 
-use chinthe_lab::{ConfigSource, Machine, Sandbox};
+use chinthe_lab::{ConfigSource, Machine, Node, Sandbox};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -121,6 +121,14 @@ fn gossip_carries_views_and_a_reload_with_many_services_and_backends(sandbox: Sa
     Ok(())
 }
 
+/// The number of addresses with the prefix length 32 that `ip address show` lists with this filter.
+fn count_vips(node: &Node, filter: &[&str]) -> usize {
+    let mut command = node.machine().command("ip");
+    command.args(["-oneline", "-4", "address", "show"]);
+    let listing = command.args(filter).succeed().expect("ip works");
+    listing.lines().filter(|line| line.contains("/32")).count()
+}
+
 fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox) -> Outcome {
     let mut config = DEFAULT_CONFIG.to_owned();
     for number in 0..MANY - 1 {
@@ -132,32 +140,21 @@ fn many_vips_are_taken_over_and_handed_back_with_one_move_each(sandbox: Sandbox)
         )?;
     }
     let cluster = Cluster::of(cluster::with_file(sandbox, config))?;
-    let held = |node: &str| {
-        let output = cluster
-            .lab
-            .machine(node)
-            .ok()?
-            .command("ip")
-            .args(["-o", "-4", "address"])
-            .succeed();
-        Some(
-            output
-                .expect("ip works")
-                .lines()
-                .filter(|line| line.contains("/32"))
-                .count(),
-        )
-    };
-    cluster.wait_for("ha1 to hold all VIPs", || held("ha1") == Some(MANY))?;
-    cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    cluster.wait_for("ha2 to hold all VIPs", || held("ha2") == Some(MANY))?;
-    assert_eq!(held("ha1"), Some(0));
-    let before = cluster.node("ha2")?.log_text().len();
-    cluster.moves_to("ha1", |lab| lab.node("ha1")?.start())?;
-    cluster.wait_for("the failback", || {
-        held("ha1") == Some(MANY) && held("ha2") == Some(0)
-    })?;
-    let log = cluster.node("ha2")?.log_text();
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let held = |node| count_vips(node, &["dev", "eth1"]);
+    let anywhere = |node| count_vips(node, &[]);
+    cluster.wait_for("ha1 to hold all VIPs", || held(ha1) == MANY)?;
+    cluster.moves_to("ha2", |_| ha1.kill9_daemon())?;
+    cluster.wait_for("ha2 to hold all VIPs", || held(ha2) == MANY)?;
+    assert_eq!(held(ha1), 0);
+    // The guard resigns first. Then it hides the addresses on the loopback interface for a moment, so
+    // that the resets for their clients can leave.
+    cluster.wait_for("the hidden addresses to go", || anywhere(ha1) == 0)?;
+    let before = ha2.log_text().len();
+    cluster.moves_to("ha1", |_| ha1.start())?;
+    cluster.wait_for("the failback", || held(ha1) == MANY && anywhere(ha2) == 0)?;
+    let log = ha2.log_text();
     let (_, later) = log[before..]
         .split_once("vip.released")
         .ok_or("ha2 has released no VIP")?;
