@@ -4,8 +4,8 @@
 //! the control loop has requested one. An extra check that fails is repeated until a check succeeds
 //! or the address is down.
 //!
-//! Extra checks don't change when a failing address is down: their failures don't count for `fall`,
-//! and move no regular check. An extra check that still runs when a regular one is due replaces it.
+//! An extra check that fails moves no regular check. An extra check that still runs when a regular
+//! one is due replaces it. The core decides which results count for `rise` and `fall`.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -26,8 +26,8 @@ const STEPS_PER_INTERVAL: u32 = 100;
 /// The schedule of the health checks of one address. In each method, `is_down` is the core's verdict.
 pub(super) struct Schedule<'a> {
     check: &'a HealthCheck,
-    /// The latest check that has counted for `rise` or `fall`: its end, and whether it has succeeded.
-    counted: Option<(Instant, bool)>,
+    /// The check after which the regular pause has begun: its end, and whether it has succeeded.
+    pause_after: Option<(Instant, bool)>,
     /// When the first check is due.
     first_at: Instant,
     /// How long the latest check took, if it has failed.
@@ -44,7 +44,7 @@ impl<'a> Schedule<'a> {
     pub(super) fn new(check: &'a HealthCheck, now: Instant) -> Self {
         Self {
             check,
-            counted: None,
+            pause_after: None,
             first_at: now,
             failed_after: None,
             extra_at: None,
@@ -60,8 +60,8 @@ impl<'a> Schedule<'a> {
     /// Records a check that has ended. Returns whether it was an extra one.
     pub(super) fn record(&mut self, run: Range<Instant>, success: bool, is_down: bool) -> bool {
         let is_extra = run.end < self.regular_check_at(is_down);
-        if success || is_down || !is_extra {
-            self.counted = Some((run.end, success));
+        if success || !is_extra {
+            self.pause_after = Some((run.end, success));
         }
         self.failed_after = (!success).then(|| run.end - run.start);
         if self.extra_at.take().is_some() {
@@ -92,7 +92,7 @@ impl<'a> Schedule<'a> {
     /// A result that contradicts the verdict is confirmed soon, so that `rise` and `fall` take
     /// little time.
     fn regular_check_at(&self, is_down: bool) -> Instant {
-        let Some((ended_at, success)) = self.counted else {
+        let Some((ended_at, success)) = self.pause_after else {
             return self.first_at;
         };
         let pause = match (is_down, success) {
@@ -189,6 +189,21 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_extra_check_moves_no_regular_check() {
+        let check = HealthCheck::default();
+        for is_down in [false, true] {
+            let start = Instant::now();
+            let mut schedule = Schedule::new(&check, start);
+            schedule.record(start..start, !is_down, is_down);
+            let regular_at = schedule.next_check_at(is_down);
+            let now = regular_at - 100 * MILLISECOND;
+            schedule.request(now);
+            schedule.record(now..now, false, is_down);
+            assert_eq!(schedule.next_check_at(is_down), regular_at, "{is_down}");
+        }
+    }
+
+    #[test]
     fn a_failed_extra_check_does_not_begin_the_fast_interval() {
         let hour = Duration::from_secs(3600);
         let check = HealthCheck {
@@ -223,6 +238,8 @@ mod tests {
             for pair in counted_failures(interval, durations, requests).windows(2) {
                 let pause = pair[1].start - pair[0].end;
                 prop_assert!(allowed.contains(&pause), "{pause:?}");
+                let between_results = pair[1].end - pair[0].end;
+                prop_assert!(between_results + step >= interval, "{between_results:?}");
             }
         }
     }
