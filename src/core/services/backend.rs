@@ -390,7 +390,7 @@ impl Backend {
     }
 
     /// Whether all endpoints are down or ejected.
-    pub fn has_failed(&self) -> bool {
+    pub(super) fn has_failed(&self) -> bool {
         self.endpoints.iter().all(Endpoint::has_failed)
     }
 
@@ -429,7 +429,7 @@ impl Backend {
 
     /// The addresses that get new connections only if no other backend of the service can take
     /// them: first those with a worse SRV priority, then those that are up but ejected.
-    pub fn last_resorts(&self) -> Vec<SocketAddr> {
+    pub(super) fn last_resorts(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
             is_ready && endpoint.verdict() == Verdict::Up && endpoint.accepts_connections()

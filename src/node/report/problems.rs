@@ -558,21 +558,8 @@ impl Search<'_> {
             return;
         }
 
-        // A backend whose last checks have failed doesn't count as serving, even if it is not down
-        // yet. With the default options a backend on a dead machine is down only after 8 s, which
-        // is too late to report that a service has no backend. One failed check is not enough,
-        // because a reload of the firewall drops packets for a moment.
-        let is_served = service.backends().iter().any(|backend| {
-            (backend.is_usable() || !backend.last_resorts().is_empty())
-                && backend.weight() > 0
-                && !backend.keeps_failing()
-                && !self.refuses_unnoticed(backend)
-        });
-        // Report a service without a serving backend only once it has a health result: backends
-        // that a reload has added may not have been checked yet. Also report it if the proxy turns
-        // clients away, which happens when backends pass their checks but refuse connections.
-        if !is_served && service.is_healthy().is_some()
-            || self.awaits_verdict(service)
+        // The proxy also turns clients away if backends pass their checks but refuse connections.
+        if self.lacks_backend(service)
             || incidents.turns_clients_away(service.id(), *now)
             || self.is_still_full(service)
         {
@@ -674,20 +661,32 @@ impl Search<'_> {
         }
     }
 
-    /// Whether each backend that clients may get has failed a client and a health check. A backup
-    /// serves no client until the checks have marked these backends as down, which can take minutes.
-    fn awaits_verdict(&self, service: &Service) -> bool {
-        let is_failing = |backend: &Backend| {
-            backend.verdict() == Verdict::Up && backend.has_failed() && backend.keeps_failing()
+    /// Whether no backend that new clients may get works. A healthy backup doesn't count before it
+    /// gets the clients.
+    ///
+    /// A backend whose checks keep failing doesn't work, even if it is not down yet: that takes 8 s on
+    /// a dead machine with the default options, and minutes with a long interval. One failed check is
+    /// not enough, because a reload of the firewall drops packets for a moment.
+    fn lacks_backend(&self, service: &Service) -> bool {
+        let works = |backend: &Backend| {
+            backend.weight() > 0
+                && !backend.is_unchecked()
+                && !backend.keeps_failing()
+                && !self.refuses_unnoticed(backend)
         };
-        let failing = service.backends().iter().filter(|one| is_failing(one));
-        let failing: BTreeSet<_> = failing.map(Backend::id).collect();
-        if failing.is_empty() {
+        let is_healthy = service.is_healthy();
+        // The pool of a large service takes long to build, and a node at rest needs none.
+        if is_healthy == Some(true) && service.backends().iter().all(works) {
             return false;
         }
         let pool = self.snapshot.core.pool(service.id()).unwrap_or_default();
+        // Until the first result of a new backend, an outage neither begins nor ends.
+        if pool.has_unchecked && is_healthy != Some(false) {
+            return false;
+        }
         let in_use = pool.backends_in_use();
-        !in_use.is_empty() && in_use.is_subset(&failing)
+        let mut backends = service.backends().iter();
+        !backends.any(|backend| in_use.contains(&backend.id()) && works(backend))
     }
 
     /// Whether a client was turned away, and no place has been free since. The next client of a quiet

@@ -329,19 +329,23 @@ fn dead_backends_without_a_health_check_stay_an_outage_between_rare_clients() {
 }
 
 #[test]
-fn one_failed_check_of_each_backend_is_no_outage_but_two_are() {
-    let mut pair = Pair::new();
-    for expected in [&[][..], &["service_without_backend"]] {
-        for number in [1, 2] {
-            pair.handle(Input::HealthChecked {
-                age: Duration::ZERO,
-                backend: backend_id("myweb", &format!("web{number}")),
-                address: Some(([192, 168, 56, 10 + number], 80).into()),
-                failure: Some(CheckFailure::Status(503)),
-                is_extra: false,
-            });
+fn one_failed_check_of_each_backend_in_use_is_no_outage_but_two_are() {
+    let backup = ("name = 'web2'", "name = 'web2'\nbackup = true");
+    let first = ("path_check", "balance = 'first'\npath_check");
+    for (edits, in_use) in [(&[][..], &[1, 2][..]), (&[backup], &[1]), (&[first], &[1])] {
+        let mut pair = Pair::with(edits);
+        for expected in [&[][..], &["service_without_backend"]] {
+            for number in in_use {
+                pair.handle(Input::HealthChecked {
+                    age: Duration::ZERO,
+                    backend: backend_id("myweb", &format!("web{number}")),
+                    address: Some(([192, 168, 56, 10 + number], 80).into()),
+                    failure: Some(CheckFailure::Status(503)),
+                    is_extra: false,
+                });
+            }
+            assert_eq!(pair.kinds(), expected, "{edits:?}");
         }
-        assert_eq!(pair.kinds(), expected);
     }
 }
 
@@ -362,6 +366,16 @@ fn a_failing_primary_is_an_outage_until_its_backup_gets_the_clients() {
     assert_eq!(pair.kinds(), ["service_without_backend"]);
     pair.check(1, Some(&CheckFailure::Timeout));
     assert_eq!(pair.kinds(), ["backend_down"]);
+}
+
+#[test]
+fn the_wait_for_the_first_check_of_a_returning_primary_is_no_outage() {
+    let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
+    pair.set("web1", OverrideValue::State(AdminState::Maint));
+    pair.set("web1", OverrideValue::State(AdminState::Ready));
+    assert_eq!(pair.kinds(), [""; 0]);
+    let pool = pair.own.core.pool(service_id("myweb"));
+    assert!(pool.is_some_and(|pool| pool.has_unchecked));
 }
 
 #[test]
