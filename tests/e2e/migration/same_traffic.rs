@@ -19,7 +19,7 @@ use socket2::{Domain, SockRef, Socket, Type};
 use crate::support::cluster::{self, CHINTHE, WAIT_TIMEOUT, is_ready, sum};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
-use crate::support::servers::run;
+use crate::support::servers::{DROP_ALL, run};
 
 pub(super) const TESTS: &[Test] = &[test_fn!(clients_and_backends_see_the_same_as_with_haproxy)];
 
@@ -172,6 +172,12 @@ const SCENARIOS: &[Scenario] = &[
         same_port,
         "end",
     ),
+    (
+        "half-closed",
+        "timeout connect 500ms; retries 11; A check inter 200ms fall 100; B backup",
+        half_close_at_silent_primary,
+        "end after 2 s",
+    ),
 ];
 
 /// What clients and backends see with haproxy, where that differs on purpose.
@@ -181,6 +187,7 @@ const DIFFERENCES: &[(&str, &str)] = &[
     ("backend-resets", "end"),
     ("server-timeout", "end after 2 s, late end"),
     ("header-timeout", "end after 2 s"),
+    ("half-closed", "end after 6 s"),
 ];
 
 const IPV6: &[u8] = b"PROXY TCP6 2001:db8::1 ::2 3 4\r\n";
@@ -403,6 +410,7 @@ fn rest_with_time(since: Instant, stream: &TcpStream) -> Seen {
     Ok(match since.elapsed().as_millis() {
         0..1500 => format!("{rest} at once"),
         1950..3900 => format!("{rest} after 2 s"),
+        5950..9900 => format!("{rest} after 6 s"),
         other => format!("{rest} after {other} ms"),
     })
 }
@@ -476,6 +484,20 @@ fn silent_backend(service: &Service<'_>) -> Seen {
     SockRef::from(&listener).listen(0)?;
     let _queued = TcpStream::connect(service.address(A))?;
     wait_for_end(service)
+}
+
+fn half_close_at_silent_primary(service: &Service<'_>) -> Seen {
+    service.wait_until_down("a")?;
+    service.serve(B)?;
+    let primary = service.listen(A)?;
+    answer_with(primary.try_clone()?, b"a");
+    wait_until(|| Ok(service.backends(1)? == "a"))?;
+    SockRef::from(&primary).attach_filter(&DROP_ALL)?;
+    let since = Instant::now();
+    let client = service.connect()?;
+    finish(&client, b"question")?;
+    // A proxy that has not read the question ends the connection with a reset.
+    Ok(rest_with_time(since, &client)?.replace("reset", "end"))
 }
 
 /// One side waits for the end of the stream, and then answers.

@@ -5,6 +5,10 @@ use std::path::Path;
 use std::process::{Child, Command};
 
 use chinthe_lab::Machine;
+use socket2::SockFilter;
+
+/// The socket filter `ret #0`, which drops each packet. A listener with it is a silent server.
+pub(crate) const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 
 /// Starts a server whose output goes into a file.
 pub(crate) fn run(command: &mut Command, log: &Path) -> Result<Child, Box<dyn std::error::Error>> {

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use socket2::{SockFilter, SockRef};
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 
 use super::ledger::{Ledger, REPLY_BYTES};
 use super::plan::{AFFECTED, Host, Plan};
+use crate::support::servers::DROP_ALL;
 
 /// The state of the ports that the event affects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,9 +33,6 @@ pub(super) struct Shared {
     pub(super) ledger: Ledger,
     pub(super) hand_over: mpsc::UnboundedSender<TcpStream>,
 }
-
-/// The socket filter `ret #0`, which drops each packet.
-const DROP_ALL: [SockFilter; 1] = [SockFilter::new(0x06, 0, 0, 0)];
 
 /// Two IPv4 addresses and an IPv6 address.
 pub(super) fn addresses(host: Host) -> [IpAddr; 3] {
