@@ -1,13 +1,13 @@
 //! The random choices that make a plan of a seed.
 //!
-//! A new choice changes the plan of every seed. Choose the fixed seeds again afterwards.
+//! A new choice changes all later ones of every seed. Choose the fixed seeds again afterwards.
 
 use std::time::Duration;
 
 use super::backends;
 use super::plan::{
     AFFECTED, Balance, Change, Check, Event, Family, HIGH_LIMIT, Layout, Limits, Naming, Plan,
-    SLOW_CHECK, Server, Timeouts, Traffic, Transfer,
+    QuickFall, SLOW_CHECK, Server, Timeouts, Traffic, Transfer,
 };
 use crate::support::random_numbers::Random;
 
@@ -91,6 +91,7 @@ pub(super) fn generate(seed: u64) -> Vec<Plan> {
     let traffic = choose_traffic(random, purpose, &sections);
     for section in &mut sections {
         section.traffic = traffic;
+        choose_quick_falls(random, section);
     }
     sections
 }
@@ -173,6 +174,20 @@ fn choose_server_options(random: &mut Random, purpose: Purpose, plan: &mut Plan)
             server.interval = if is_slow { SLOW_CHECK } else { fast };
             server.header = header;
         }
+    }
+}
+
+fn choose_quick_falls(random: &mut Random, plan: &mut Plan) {
+    // A restart between two checks must mark no server as down, whatever these options are.
+    let is_event_unseen = plan.event == Event::Restarts && random.per_mille(400);
+    for server in &mut plan.servers {
+        let mut option = Some(random.pick(&[QuickFall::AtOnce, QuickFall::FastInterval]));
+        if is_event_unseen && server.host == AFFECTED {
+            server.interval = SLOW_CHECK;
+        } else if random.coin() {
+            option = None;
+        }
+        server.quick_fall = option.filter(|_| server.interval == SLOW_CHECK);
     }
 }
 
@@ -342,6 +357,7 @@ fn choose_servers(
             lacks_role: false,
             limit: None,
             interval: SLOW_CHECK,
+            quick_fall: None,
             header: None,
         });
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::backends;
-use super::plan::{Balance, Family, Layout, Naming, Plan, Server};
+use super::plan::{Balance, Family, Layout, Naming, Plan, QuickFall, Server};
 
 /// The address of haproxy's runtime API.
 pub(super) const ADMIN: &str = "127.0.0.1:7999";
@@ -108,7 +108,12 @@ fn server_line(plan: &Plan, server: Server, port: u16) -> String {
     }
     if let Some(check) = plan.check {
         words.push(format!("check inter {}ms", server.interval.as_millis()));
-        words.push(format!("fall {} rise {}", check.fall, check.rise));
+        words.push(match server.quick_fall {
+            None => format!("fall {}", check.fall),
+            Some(QuickFall::AtOnce) => "fall 1".into(),
+            Some(QuickFall::FastInterval) => format!("fall {} fastinter 50ms", check.fall),
+        });
+        words.push(format!("rise {}", check.rise));
         words.extend(
             check
                 .has_own_port

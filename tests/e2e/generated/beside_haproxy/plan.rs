@@ -171,8 +171,19 @@ pub(super) struct Server {
     pub(super) limit: Option<usize>,
     /// The interval of its health check.
     pub(super) interval: Duration,
+    pub(super) quick_fall: Option<QuickFall>,
     /// The version of the PROXY header that it gets.
     pub(super) header: Option<u8>,
+}
+
+/// An option that marks a server as down soon after one failed check. Only a server with a
+/// [`SLOW_CHECK`] has one: otherwise luck would decide whose check meets a short event.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum QuickFall {
+    /// `fall 1`.
+    AtOnce,
+    /// A short `fastinter`.
+    FastInterval,
 }
 
 /// The `id` and the host of the server that the event happens to.
