@@ -179,6 +179,40 @@ fn no_change_of_the_serving_nodes_resets_a_connection_of_a_living_node() {
 }
 
 #[test]
+fn no_connection_is_reset_while_one_node_does_not_receive_another() {
+    let common = Common {
+        is_all_active: true,
+        ..Common::defaults(false)
+    };
+    let all = [0, 1, 2, 3];
+    // After a restart, the node has never heard of the one that it doesn't receive.
+    for restarts in [false, true] {
+        let mut world = cluster_with(all.len(), 1, &common);
+        let cut = |cut| Fault::Cut {
+            from: 2,
+            to: 1,
+            cut,
+        };
+        world.inject(&cut(true));
+        if restarts {
+            world.inject(&Fault::PowerOff(1));
+            world.run_to(world.now + SECOND * 10);
+            world.inject(&Fault::Start(1));
+            world.run_to(world.now + SECOND * 10);
+        }
+        watch(&mut world, &all, SECOND * 10);
+        assert_eq!(serving(&mut world, 0), all.len());
+
+        world.inject(&cut(false));
+        watch(&mut world, &all, SECOND * 2);
+        assert_eq!(watch(&mut world, &all, SECOND), Duration::ZERO);
+        for index in all {
+            assert!(!world.daemon_mut(index).core.vips()[0].ring().is_in_doubt);
+        }
+    }
+}
+
+#[test]
 fn the_connections_of_seven_old_holders_continue() {
     let mut world = cluster_with(
         8,

@@ -48,6 +48,9 @@ pub(crate) const RESPONSIVE_INTERVALS: u32 = 4;
 /// A member that was silent for this many intervals is treated as returning: it may not know yet
 /// that it was replaced.
 const RETURNING_INTERVALS: u32 = 5;
+/// A node misses another one after this many intervals of silence. The distance to
+/// [`RESPONSIVE_INTERVALS`] lets all nodes agree about a node that has died.
+const MISSED_INTERVALS: u32 = RESPONSIVE_INTERVALS + 2;
 /// A direction counts as blocked when this many advertisements in a row are missing.
 pub const BLOCKED_INTERVALS: u32 = 10;
 /// Packet loss is measured on the members seen within this time.
@@ -143,6 +146,8 @@ pub struct Member {
     /// The nodes that the member had recently received, by its newest advertisement, and that this
     /// node didn't have as members then. The list can include this node itself.
     unseen_nodes: Vec<MemberId>,
+    /// When that advertisement arrived, one of the two nodes received a member that the other missed.
+    disagrees: bool,
     /// The highest term that the member has resigned from, by VIP. An advertisement that arrives
     /// late may still show that hold, and has to be corrected.
     resigned: BTreeMap<VipId, u32>,
@@ -215,6 +220,13 @@ impl Members {
             .map(|seen| seen.member)
             .filter(|id| self.get(*id).is_none())
             .collect();
+        // Sorted for the binary search in `age_of`.
+        advertisement
+            .last_seen
+            .sort_unstable_by_key(|seen| seen.member);
+        let disagrees = self.iter().any(|(third, member)| {
+            third != id && member.is_received_by_one(age_of(&advertisement, third), now)
+        });
         let mut member = Member {
             address,
             incarnation,
@@ -226,6 +238,7 @@ impl Members {
             unicast_at,
             losses,
             unseen_nodes,
+            disagrees,
             resigned,
             confirmed_dead: false,
         };
@@ -703,22 +716,29 @@ impl Member {
 
     /// When the member last received an advertisement from `other`.
     pub fn last_receipt_from(&self, other: MemberId) -> Option<Time> {
-        let seen = self
-            .advertisement
-            .last_seen
-            .iter()
-            .find(|seen| seen.member == other)?;
-        Some(self.advertised_at - seen.age)
+        Some(self.advertised_at - age_of(&self.advertisement, other)?)
+    }
+
+    /// Whether the member and this node, `me`, receive each other and the same other nodes.
+    pub(crate) fn receives_same_nodes(&self, me: MemberId) -> bool {
+        !self.disagrees && self.unseen_nodes == [me]
+    }
+
+    /// Whether this node receives the member and another node misses it, or the reverse. `their_age`
+    /// is the time since the other node received it; `None` if it never has.
+    fn is_received_by_one(&self, their_age: Option<Duration>, now: Time) -> bool {
+        let interval = self.advertisement.interval;
+        let own_age = now.since(self.last_seen_at);
+        let their_age = their_age.unwrap_or(Duration::MAX);
+        own_age.min(their_age) < interval * RESPONSIVE_INTERVALS
+            && own_age.max(their_age) >= interval * MISSED_INTERVALS
     }
 
     /// Whether the member had recently received an advertisement from `other` when it sent its
     /// newest one.
     fn has_recently_seen(&self, id: MemberId, other: &Self) -> bool {
         let recent = suspect_after(other.advertisement.interval);
-        self.advertisement
-            .last_seen
-            .iter()
-            .any(|seen| seen.member == id && seen.age < recent)
+        age_of(&self.advertisement, id).is_some_and(|age| age < recent)
     }
 
     /// When the member becomes suspect if it stays silent.
@@ -808,6 +828,13 @@ impl Member {
             .filter(|(new, old)| without_ages(new) != without_ages(old));
         News::Vips(changed.map(|(new, _)| new.vip).collect())
     }
+}
+
+/// How long before a stored advertisement its sender had last received `other`.
+fn age_of(advertisement: &Advertisement, other: MemberId) -> Option<Duration> {
+    let list = &advertisement.last_seen;
+    let position = list.binary_search_by_key(&other, |seen| seen.member).ok()?;
+    Some(list[position].age)
 }
 
 /// A copy of a VIP's entry with its ages set to zero, so that a comparison finds only real changes.

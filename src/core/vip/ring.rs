@@ -14,7 +14,8 @@
 //!
 //! Each node derives the ring from the advertisements, so the views can differ for a moment. Then a
 //! packet can miss its node. So a node is *in doubt* around each change that it can't be sure of,
-//! and drops such packets instead of resetting their connections.
+//! and drops such packets instead of resetting their connections. The views differ for longer if a
+//! firewall keeps one node from receiving another, and the doubt lasts as long.
 //!
 //! A holder that was replaced because it fell silent stays in the ring for its `hang_timeout`. If
 //! only its network has paused, its connections continue.
@@ -256,10 +257,11 @@ impl RingView {
             }
             let times = [seen_at + doubt_after, seen_at + skip_after, given_up_at];
             self.wake_at(times.into_iter().filter(|at| now < *at).min());
+            let has_other_view = !member.receives_same_nodes(context.me);
             others.push(Other {
                 id,
                 vip,
-                is_doubted: is_replaced || now >= times[0],
+                is_doubted: is_replaced || has_other_view || now >= times[0],
                 is_skipped: now >= times[1],
             });
         }
