@@ -14,7 +14,7 @@ use socket2::Socket;
 use crate::context::admission::NodeLimits;
 use crate::context::service_table::ServiceTable;
 use crate::context::{AcceptedClient, WorkerConfig, WorkerContext, WorkerShared};
-use crate::counters::totals::{Counters, Forwarded, ServiceCounters};
+use crate::counters::totals::{Counters, Forwarded, ServiceCounters, ServiceLoad};
 use crate::limits::descriptors::DescriptorBudget;
 use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex};
@@ -257,19 +257,19 @@ impl Proxy {
         sum
     }
 
-    /// For each service, the connections and UDP sessions since the start, and whether clients wait
-    /// at a limit now. Cheaper than [`counters`](Self::counters).
-    pub fn loads(&self) -> BTreeMap<ServiceId, (u64, bool)> {
+    /// The load of each service. Cheaper than [`counters`](Self::counters).
+    pub fn loads(&self) -> BTreeMap<ServiceId, ServiceLoad> {
         let table = self.service_table();
         let mut sums = BTreeMap::new();
-        for (id, (connections, is_full)) in table
+        for (id, load) in table
             .counters
             .iter()
             .flat_map(|counters| table.ids().zip(counters.loads()))
         {
-            let (total, is_any_full) = sums.entry(id).or_insert((0, false));
-            *total += connections;
-            *is_any_full |= is_full;
+            let sum: &mut ServiceLoad = sums.entry(id).or_default();
+            sum.connections += load.connections;
+            sum.active += load.active;
+            sum.clients_wait |= load.clients_wait;
         }
         sums
     }

@@ -78,7 +78,7 @@ pub use counters::by_variant::Counts;
 pub use counters::streak::Streak;
 pub use counters::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
-    FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters, Traffic,
+    FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters, ServiceLoad, Traffic,
 };
 pub use limits::descriptors::{
     DescriptorBudget, count_workers, grow_descriptor_table, raise_open_files_limit,

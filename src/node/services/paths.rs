@@ -105,7 +105,7 @@ impl Paths {
         let is_watched = core.paths().watches_clients();
         let local_ports = std::mem::take(&mut self.served_local_ports);
         if is_due || is_watched {
-            let total = proxy.loads().values().map(|(total, _)| total).sum();
+            let total = proxy.loads().values().map(|load| load.connections).sum();
             // Ignore clients on this machine: they don't prove that the firewall lets remote
             // clients in.
             let clients = proxy.watch_clients(is_watched).into_iter();

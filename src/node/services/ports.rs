@@ -7,6 +7,7 @@ use std::time::Duration;
 use chinthe_config::{Check, Config, Transport, Vip};
 use chinthe_core::{ListenerState, Listeners, ServiceId, Time, VipId, wildcard};
 use chinthe_privileged::probes::TcpListenerState;
+use chinthe_proxy::ServiceLoad;
 use chinthe_report::status::{Problem, local_port_name};
 
 /// A port counts as full for this long after it was seen so. A program that accepts slowly frees a
@@ -18,7 +19,7 @@ pub(super) struct Sample {
     /// Empty if the kernel can't list them.
     pub(super) listeners: Vec<TcpListenerState>,
     /// The result of `Proxy::loads`.
-    pub(super) loads: BTreeMap<ServiceId, (u64, bool)>,
+    pub(super) loads: BTreeMap<ServiceId, ServiceLoad>,
     /// The forwarded services that have a backend with few source ports.
     pub(super) crowded: BTreeSet<ServiceId>,
     /// The forwarded services that the host's firewall keeps from a backend.
@@ -29,13 +30,13 @@ pub(super) struct Sample {
 pub(super) struct Ports {
     /// When each port was last full.
     full_at: BTreeMap<SocketAddr, Time>,
-    /// When clients last had to wait for each service, at a limit or at a full port.
+    /// When new clients of each service last had to wait, at a limit or at a full port.
     waited_at: BTreeMap<ServiceId, Time>,
     /// When the accept queue of a service or of a local port was last full, by its name.
     overflowed_at: BTreeMap<String, Time>,
     /// The services whose clients wait at a limit, and that have accepted none since the last sample.
     stalled: BTreeSet<String>,
-    loads: BTreeMap<ServiceId, (u64, bool)>,
+    loads: BTreeMap<ServiceId, ServiceLoad>,
 }
 
 impl Ports {
@@ -144,11 +145,14 @@ impl Ports {
             if !addresses.is_empty() {
                 self.overflowed_at.insert(service.name.clone(), now);
             }
-            let load = sample.loads.get(&service.id);
-            let is_at_limit = matches!(load, Some((_, true)));
-            if is_at_limit && load == self.loads.get(&service.id) {
+            let load = sample.loads.get(&service.id).copied().unwrap_or_default();
+            let before = self.loads.get(&service.id).copied().unwrap_or_default();
+            if load.clients_wait && before.clients_wait && load.connections == before.connections {
                 self.stalled.insert(service.name.clone());
             }
+            // A backup gets no client that could wait, but the first one would have to.
+            let is_reached = |limit: usize| load.active >= limit as u64;
+            let is_at_limit = load.clients_wait || service.max_connections.is_some_and(is_reached);
             // With `share_port` the listener has another address than the clients use.
             let is_shared = addresses.iter().any(|at| !service.listen.contains(at));
             if is_shared || sample.crowded.contains(&service.id) {
@@ -201,13 +205,14 @@ mod tests {
         [[service]]
         name = 'db'
         listen = ['192.0.2.2:5432']
+        max_connections = 5
         backend = [{ name = 'db1', address = '192.0.2.11:5432' }]
     ";
 
     /// The states of these addresses, and the full VIPs. Each listener comes with whether it is full.
     fn measure<const N: usize>(
         listeners: &[(&str, bool)],
-        is_at_limit: bool,
+        load: ServiceLoad,
         addresses: [&str; N],
     ) -> ([Option<ListenerState>; N], BTreeSet<VipId>) {
         let (config, _) = chinthe_config::parse(FILE, "example").unwrap();
@@ -219,7 +224,7 @@ mod tests {
             });
         let sample = Sample {
             listeners: listeners.collect(),
-            loads: [(config.services[0].id, (1, is_at_limit))].into(),
+            loads: [(config.services[0].id, load)].into(),
             crowded: BTreeSet::new(),
             blocked: BTreeSet::new(),
         };
@@ -234,7 +239,7 @@ mod tests {
         let listeners = [("192.0.2.1:80", false), ("192.0.2.2:80", true)];
         let (states, full) = measure(
             &listeners,
-            false,
+            ServiceLoad::default(),
             ["192.0.2.1:80", "192.0.2.2:80", "192.0.2.3:80"],
         );
         assert_eq!(states, [OnlyAtVip, Full, Missing].map(Some));
@@ -244,8 +249,17 @@ mod tests {
     #[test]
     fn a_reached_limit_excuses_no_path_check_and_concerns_no_other_vip() {
         let listeners = [("0.0.0.0:80", false), ("192.0.2.2:5432", false)];
-        let (states, full) = measure(&listeners, true, ["192.0.2.2:5432"]);
-        assert_eq!(states, [None]);
-        assert_eq!(full, [vip_id("two")].into());
+        for (active, clients_wait, is_full) in
+            [(1, true, true), (5, false, true), (4, false, false)]
+        {
+            let load = ServiceLoad {
+                connections: 5,
+                active,
+                clients_wait,
+            };
+            let (states, full) = measure(&listeners, load, ["192.0.2.2:5432"]);
+            assert_eq!(states, [None]);
+            assert_eq!(full, is_full.then(|| vip_id("two")).into_iter().collect());
+        }
     }
 }

@@ -39,6 +39,17 @@ pub struct Counters {
     pub cut: u64,
 }
 
+/// How busy one service is. A part of [`ServiceCounters`] that is cheap to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ServiceLoad {
+    /// Connections and UDP sessions since the start.
+    pub connections: u64,
+    /// Those that are open now.
+    pub active: u64,
+    /// Clients wait because a limit of connections is reached.
+    pub clients_wait: bool,
+}
+
 /// Counters of one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]

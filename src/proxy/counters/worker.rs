@@ -10,7 +10,7 @@ use strum::VariantArray;
 use super::streak::SharedStreak;
 use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
-    FIRST_BYTE_BOUNDS, Histogram, ServiceCounters,
+    FIRST_BYTE_BOUNDS, Histogram, ServiceCounters, ServiceLoad,
 };
 use crate::limits::load::Load;
 use crate::model::ending::Ending;
@@ -111,11 +111,13 @@ impl WorkerCounters {
         self.backends.get(&id)
     }
 
-    /// For each service its connections since the start, and whether clients wait at a limit.
-    pub(crate) fn loads(&self) -> impl Iterator<Item = (u64, bool)> {
-        self.services
-            .iter()
-            .map(|service| (service.connections.get(), service.is_full.get() > 0))
+    /// The load of each service, ordered by [`ServiceIndex`].
+    pub(crate) fn loads(&self) -> impl Iterator<Item = ServiceLoad> {
+        self.services.iter().map(|service| ServiceLoad {
+            connections: service.connections.get(),
+            active: service.active.get(),
+            clients_wait: service.is_full.get() > 0,
+        })
     }
 
     /// Adds these counters to `sum`. `ids` are the services' ids, ordered by [`ServiceIndex`].
