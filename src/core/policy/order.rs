@@ -22,7 +22,7 @@ pub enum Shortage {
     NoEligibleNode,
     /// The next node has another configuration file than the holder.
     OtherFile,
-    /// The next node has a fault or a failed tracked check that the holder doesn't have.
+    /// The next node has a fault, a failed tracked check or a full port that the holder doesn't have.
     OnlyWorseNodes,
     /// No remaining node that could serve would get the votes of a majority.
     NoMajority,
@@ -99,15 +99,19 @@ impl<'a> NodeOrder<'a> {
         let fitness = next.vip.fitness;
         // With `active = "all"`, the clients go to the nodes with a share, whichever holds the VIP.
         let serving = || self.eligible(vip).filter(|node| node.vip.serves);
+        // Being full is no fault and moves no VIP, but such a node can't take further clients.
         let is_worse = fitness.has_extra_fault
             || fitness.has_extra_failed_check
+            || next.vip.is_full && !holder.vip.is_full
             || fitness.hidden_faults > 0 && !holder.vip.is_marked;
+        let is_better = |node: Eligible<'_>| {
+            (node.vip.failed_checks, node.vip.is_full) < (next.vip.failed_checks, next.vip.is_full)
+        };
         if next.node.config != holder.node.config {
             Err(Shortage::OtherFile)
         } else if serving().any(|node| !without.contains(&node.id)) {
             Ok(())
-        } else if is_worse || serving().any(|node| node.vip.failed_checks < next.vip.failed_checks)
-        {
+        } else if is_worse || serving().any(is_better) {
             Err(Shortage::OnlyWorseNodes)
         } else {
             Ok(())
@@ -343,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_node_is_no_spare_with_a_fault_a_failed_check_or_another_file() {
+    fn the_next_node_is_no_spare_with_a_fault_a_failed_check_a_full_port_or_another_file() {
         let results = |node: usize| {
             [
                 without_holder(|nodes| nodes[node].vips[0].fitness.has_extra_fault = true),
@@ -356,14 +360,20 @@ mod tests {
                     nodes[HOLDER].vips[0].serves = true;
                     nodes[node].vips[0].failed_checks = 1;
                 }),
+                without_holder(|nodes| nodes[node].vips[0].is_full = true),
                 without_holder(|nodes| nodes[node].config = [1; 8]),
             ]
         };
         let worse = Err(Shortage::OnlyWorseNodes);
         assert_eq!(
             results(NEXT),
-            [worse, worse, worse, worse, Err(Shortage::OtherFile)]
+            [worse, worse, worse, worse, worse, Err(Shortage::OtherFile)]
         );
-        assert_eq!(results(LAST), [Ok(()); 5]);
+        assert_eq!(results(LAST), [Ok(()); 6]);
+        let fill = |node: &mut Advertisement| node.vips[0].is_full = true;
+        assert_eq!(
+            without_holder(|nodes| nodes.iter_mut().for_each(fill)),
+            Ok(())
+        );
     }
 }

@@ -176,7 +176,7 @@ pub fn describe_shortage(shortage: Shortage) -> &'static str {
     match shortage {
         Shortage::NoEligibleNode => "no node could hold the VIP",
         Shortage::OnlyWorseNodes => {
-            "the VIP would move to a node that has a fault or fails a tracked check"
+            "the VIP would move to a node that has a fault, fails a tracked check or is full"
         }
         Shortage::OtherFile => "the VIP would move to a node that has another configuration file",
         Shortage::NoMajority => "no node would get a majority, which it needs to hold the VIP",
