@@ -15,7 +15,7 @@ pub(super) const PROCESS_NAME: &str = "myappd";
 pub(super) const POOL_NAME: &str = "mypool";
 pub(super) const BACKEND_PORT: u16 = 8000;
 /// The `max_connections` of the proxy's service. Clients that time out don't reach it.
-pub(super) const MAX_CONNECTIONS: usize = 100;
+pub(super) const MAX_CONNECTIONS: usize = 200;
 
 /// This time and the advertisement interval are longer than the defaults, so that many clusters can
 /// share a busy machine.
