@@ -178,7 +178,7 @@ fn choose_server_options(random: &mut Random, purpose: Purpose, plan: &mut Plan)
 }
 
 fn choose_quick_falls(random: &mut Random, plan: &mut Plan) {
-    // A restart between two checks must mark no server as down, whatever these options are.
+    // A restart between two checks must mark no server as down, also with these options.
     let is_event_unseen = plan.event == Event::Restarts && random.per_mille(400);
     for server in &mut plan.servers {
         let mut option = Some(random.pick(&[QuickFall::AtOnce, QuickFall::FastInterval]));
