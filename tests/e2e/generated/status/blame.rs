@@ -38,7 +38,10 @@ pub(super) fn check(cluster: &Cluster<Planned>, seen: &Observation, found: &mut 
 
 fn judge_problem(cluster: &Cluster<Planned>, problem: &Problem) -> Option<Violation> {
     let plan = &cluster.plan;
-    let message = &problem.message;
+    // The list of a service's backends says why each one serves no client. That of a backup is no blame.
+    let parts = problem.message.split(", ");
+    let blaming = parts.filter(|part| !(plan.has_backups && part.contains("was not tried")));
+    let message = &blaming.collect::<Vec<_>>().join(", ");
     if let Some((_, rest)) = message.split_once("firewall") {
         let owners = named_machines(cluster, rest);
         let is_right = has_faulty_firewall(plan) && owners.iter().all(|name| plan.is_faulty(name));

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use super::files::{ADVERTISEMENT_INTERVAL, BACKEND_PORT, check_options};
+use super::files::{ADVERTISEMENT_INTERVAL, BACKEND_PORT, FALL, check_options};
 use super::observation::Observation;
 use super::plan::{Check, Families, Fault, Plan};
 use super::violation::{Violation, Violations};
@@ -34,7 +34,7 @@ pub(super) fn configuration(plan: &Plan) -> String {
     } else {
         ("tcp", Check::Tcp)
     };
-    let check = check_options(check);
+    let check = check_options(check, FALL);
     format!(
         "[[vip]]
 name = '{VIP_NAME}'

@@ -16,6 +16,8 @@ pub(super) const POOL_NAME: &str = "mypool";
 pub(super) const BACKEND_PORT: u16 = 8000;
 /// The `max_connections` of the proxy's service. Clients that time out don't reach it.
 pub(super) const MAX_CONNECTIONS: usize = 200;
+/// The usual `fall` of a check.
+pub(super) const FALL: u32 = 2;
 
 /// This time and the advertisement interval are longer than the defaults, so that many clusters can
 /// share a busy machine.
@@ -101,7 +103,7 @@ fn vip(plan: &Plan) -> Vec<String> {
 fn local_check(plan: &Plan) -> Vec<String> {
     let mut lines = vec![
         format!("[[check]]\nname = '{PROGRAM_NAME}'"),
-        check_options(plan.check),
+        check_options(plan.check, FALL),
     ];
     if matches!(plan.check, Check::Tcp | Check::Http) {
         lines.push(format!("port = {CHECKED_PORT}"));
@@ -139,27 +141,37 @@ fn service(plan: &Plan) -> Vec<String> {
     } else if plan.is_udp() {
         lines.push("protocol = 'udp'".into());
     } else {
-        lines.push(format!("max_connections = {MAX_CONNECTIONS}"));
+        // Clients that wait for a verdict would reach the limit, and that would be a second fault.
+        if !plan.lacks_verdict {
+            lines.push(format!("max_connections = {MAX_CONNECTIONS}"));
+        }
         lines.push("timeout = { client = '10m', server = '10m' }".into());
     }
-    lines.push(format!("[service.check]\n{}", check_options(plan.check)));
+    let fall = if plan.lacks_verdict { 1000 } else { FALL };
+    lines.push(format!(
+        "[service.check]\n{}",
+        check_options(plan.check, fall)
+    ));
     let backend = |name: &str, address: String| {
         format!("[[service.backend]]\nname = '{name}'\naddress = '{address}'")
     };
     if plan.has_backend_name {
         lines.push(backend(POOL_NAME, format!("pool.test:{BACKEND_PORT}")));
     } else {
-        for (name, ip) in servers(plan) {
+        for (position, (name, ip)) in servers(plan).into_iter().enumerate() {
             lines.push(backend(
                 &name,
                 SocketAddr::new(ip, BACKEND_PORT).to_string(),
             ));
+            if plan.has_backups && position > 0 {
+                lines.push("backup = true".into());
+            }
         }
     }
     lines
 }
 
-pub(super) fn check_options(check: Check) -> String {
+pub(super) fn check_options(check: Check, fall: u32) -> String {
     let kind = match check {
         Check::Tcp => "type = 'tcp'".into(),
         Check::Http => "type = 'http'".into(),
@@ -169,7 +181,7 @@ pub(super) fn check_options(check: Check) -> String {
         }
         Check::Process => format!("process = '{PROCESS_NAME}'"),
     };
-    format!("{kind}\ninterval = '2s'\ntimeout = '1500ms'\nfall = 2\nrise = 2")
+    format!("{kind}\ninterval = '2s'\ntimeout = '1500ms'\nfall = {fall}\nrise = 2")
 }
 
 /// A name and the lab's address for each server, in each family of the VIP.

@@ -55,7 +55,7 @@ use crate::support::program::Program;
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
-    fixed_seeds: &[138, 175, 273, 281, 367, 413, 1160, 1379],
+    fixed_seeds: &[138, 175, 273, 281, 367, 413, 418, 1160, 1379],
     body: the_reports_agree_with_the_wire,
 };
 

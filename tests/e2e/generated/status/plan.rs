@@ -109,6 +109,10 @@ pub(super) struct Plan {
     pub(super) lists_nodes: bool,
     /// The service has one backend, whose name has the addresses of all servers.
     pub(super) has_backend_name: bool,
+    /// The first backend is the primary, and the others are its backups.
+    pub(super) has_backups: bool,
+    /// `fall` is so high that the faulty primary is not marked as down before the repair.
+    pub(super) lacks_verdict: bool,
     pub(super) check: Check,
     /// The weight with which the VIP tracks the service or the check.
     pub(super) track_weight: Option<i16>,
@@ -273,6 +277,8 @@ impl Plan {
             has_majority,
             lists_nodes: has_majority || random.per_mille(700),
             has_backend_name: setup.is_service() && random.coin(),
+            has_backups: false,
+            lacks_verdict: false,
             check: if setup == Primary || random.coin() {
                 Check::Http
             } else {
@@ -309,6 +315,7 @@ impl Plan {
         }
         plan.choose_mistake(&mut random);
         plan.choose_programs(&mut random);
+        plan.choose_backups(&mut random);
         plan
     }
 
@@ -371,6 +378,16 @@ impl Plan {
         if stops_on_one_node && self.fails_check() && random.coin() {
             self.lists_local_ports = false;
         }
+    }
+
+    fn choose_backups(&mut self, random: &mut Random) {
+        if self.setup != Setup::Proxy {
+            return;
+        }
+        let loses_primary = self.is_at(&[Place::SomeBackends]);
+        self.has_backups = random.per_mille(if loses_primary { 600 } else { 200 });
+        self.has_backend_name &= !self.has_backups;
+        self.lacks_verdict = self.has_backups && loses_primary && random.coin();
     }
 
     pub(super) fn survives_loss_of_a_node(&self) -> bool {

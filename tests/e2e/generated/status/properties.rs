@@ -187,8 +187,9 @@ pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Vio
             );
         }
     }
-    // UDP has no reset.
-    if plan.is_udp() || has_silent_server || plan.has(&[Fault::ProgramIsFull, Fault::PortClosed]) {
+    // UDP has no reset, and the clients of a primary wait for its verdict.
+    let may_wait = plan.is_udp() || plan.lacks_verdict;
+    if may_wait || has_silent_server || plan.has(&[Fault::ProgramIsFull, Fault::PortClosed]) {
         return;
     }
     for (destination, tally) in &seen.clients {
