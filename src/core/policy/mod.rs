@@ -34,7 +34,7 @@ mod priority;
 pub(crate) use self::candidate::{Candidate, SavedCandidate};
 pub(crate) use self::decision::{Decision, decide};
 pub(crate) use self::faults::VipTests;
-pub(crate) use self::order::reason_of;
 pub use self::order::{MoveRefusal, NodeOrder, Shortage};
+pub(crate) use self::order::{ShareRank, reason_of};
 pub(crate) use self::priority::contribution;
 pub use self::priority::{Candidacy, Contribution};

@@ -41,6 +41,27 @@ pub enum MoveRefusal {
     LowerPriority(MemberId),
 }
 
+/// Orders the nodes with equally many faults for the shares of `active = "all"`. A node gets no new
+/// clients while one with a higher rank does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ShareRank {
+    failed_checks: Reverse<u8>,
+    has_room: bool,
+}
+
+impl ShareRank {
+    pub(crate) fn new(failed_checks: u8, is_full: bool) -> Self {
+        Self {
+            failed_checks: Reverse(failed_checks),
+            has_room: !is_full,
+        }
+    }
+
+    pub(crate) fn of(vip: &VipAdvertisement) -> Self {
+        Self::new(vip.failed_checks, vip.is_full)
+    }
+}
+
 /// The running nodes at one moment, as their advertisements show them.
 #[derive(Debug)]
 pub struct NodeOrder<'a> {
@@ -104,9 +125,7 @@ impl<'a> NodeOrder<'a> {
             || fitness.has_extra_failed_check
             || next.vip.is_full && !holder.vip.is_full
             || fitness.hidden_faults > 0 && !holder.vip.is_marked;
-        let is_better = |node: Eligible<'_>| {
-            (node.vip.failed_checks, node.vip.is_full) < (next.vip.failed_checks, next.vip.is_full)
-        };
+        let is_better = |node: Eligible<'_>| ShareRank::of(node.vip) > ShareRank::of(next.vip);
         if next.node.config != holder.node.config {
             Err(Shortage::OtherFile)
         } else if serving().any(|node| !without.contains(&node.id)) {

@@ -34,6 +34,7 @@ use crate::members::Advertising;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
 use crate::node::Context;
+use crate::policy::ShareRank;
 
 /// When a member of the ring has been silent for this many of its intervals, the ring is *in
 /// doubt*: the other nodes stop resetting unknown connections, which may be that member's.
@@ -325,11 +326,9 @@ impl RingView {
             return false;
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.
-        let own = (
-            role.failed_checks,
-            node.paths.host.full_vips.contains(&vip.id),
-        );
-        let is_better = |other: &Other<'_>| (other.vip.failed_checks, other.vip.is_full) < own;
+        let is_full = node.paths.host.full_vips.contains(&vip.id);
+        let own = ShareRank::new(role.failed_checks, is_full);
+        let is_better = |other: &Other<'_>| ShareRank::of(other.vip) > own;
         let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {
             // If no other node serves, a worse holder is better than none. A holder announces its
