@@ -232,6 +232,7 @@ impl Proxy {
 
     fn sum_counters(&self, has_backends: bool) -> Counters {
         let mut sum = Counters {
+            loads: self.loads(),
             workers: self.workers.len() as u64,
             connections_limit: self.max_connections as u64,
             ..Counters::default()
@@ -261,15 +262,12 @@ impl Proxy {
     pub fn loads(&self) -> BTreeMap<ServiceId, ServiceLoad> {
         let table = self.service_table();
         let mut sums = BTreeMap::new();
-        for (id, load) in table
-            .counters
-            .iter()
-            .flat_map(|counters| table.ids().zip(counters.loads()))
-        {
-            let sum: &mut ServiceLoad = sums.entry(id).or_default();
-            sum.connections += load.connections;
-            sum.active += load.active;
-            sum.clients_wait |= load.clients_wait;
+        for counters in &table.counters {
+            counters.add_loads_to(&mut sums, table.ids());
+        }
+        let active: u64 = sums.values().map(|load| load.active).sum();
+        for load in sums.values_mut() {
+            load.is_node_full = active >= self.max_connections as u64;
         }
         sums
     }

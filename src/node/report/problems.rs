@@ -15,7 +15,7 @@ use chinthe_core::{
     Contribution, Endpoint, Member, MemberState, Quorum, Reason, Service, Tracked, Verdict,
     VipInstance, VipState, Weight,
 };
-use chinthe_proxy::Counters;
+use chinthe_proxy::{ConnectionLimit, Counters};
 use chinthe_report::status::{
     BackendName, Checked, InterfaceFault, Problem, ProblemKind, Subject, SubjectKind, Unusable,
     WrongEntry,
@@ -637,22 +637,15 @@ impl Search<'_> {
     fn in_limits(&mut self, service: &Service, configured: &config::Service) {
         let incidents = &self.snapshot.incidents;
         let counted = self.counters.services.get(&service.id());
-        let is_at_limit = |active: u64, limit: u64| limit > 0 && active >= limit;
         let own_limit = configured.max_connections.unwrap_or(0) as u64;
-        let is_node_full = is_at_limit(self.counters.proxied, self.counters.connections_limit);
-        // A new UDP client replaces an idle session, so a healthy UDP service can be at its limit.
-        let clients_wait = configured.transport == config::Transport::Tcp;
-        if is_node_full
-            || counted.is_some_and(|counted| {
-                counted.full_workers > 0 || clients_wait && is_at_limit(counted.active, own_limit)
-            })
-        {
+        let load = self.counters.loads.get(&service.id());
+        if let Some(limit) = load.and_then(|load| load.reached_limit(configured)) {
             self.found.push(Problem::ConnectionLimit {
                 service: configured.name.clone(),
                 main_source: incidents
                     .main_source(service.id())
                     .map(|source| source.to_string()),
-                is_own_limit: own_limit > 0 && !is_node_full,
+                is_own_limit: limit == ConnectionLimit::Service,
             });
         } else if counted.is_some_and(|counted| is_near_limit(counted.active, own_limit)) {
             self.found.push(Problem::LimitNear {

@@ -150,9 +150,7 @@ impl Ports {
             if load.clients_wait && before.clients_wait && load.connections == before.connections {
                 self.stalled.insert(service.name.clone());
             }
-            // A backup gets no client that could wait, but the first one would have to.
-            let is_reached = |limit: usize| load.active >= limit as u64;
-            let is_at_limit = load.clients_wait || service.max_connections.is_some_and(is_reached);
+            let is_at_limit = load.reached_limit(service).is_some();
             // With `share_port` the listener has another address than the clients use.
             let is_shared = addresses.iter().any(|at| !service.listen.contains(at));
             if is_shared || sample.crowded.contains(&service.id) {
@@ -249,13 +247,17 @@ mod tests {
     #[test]
     fn a_reached_limit_excuses_no_path_check_and_concerns_no_other_vip() {
         let listeners = [("0.0.0.0:80", false), ("192.0.2.2:5432", false)];
-        for (active, clients_wait, is_full) in
-            [(1, true, true), (5, false, true), (4, false, false)]
-        {
+        for (active, clients_wait, is_node_full, is_full) in [
+            (1, true, false, true),
+            (5, false, false, true),
+            (0, false, true, true),
+            (4, false, false, false),
+        ] {
             let load = ServiceLoad {
                 connections: 5,
                 active,
                 clients_wait,
+                is_node_full,
             };
             let (states, full) = measure(&listeners, load, ["192.0.2.2:5432"]);
             assert_eq!(states, [None]);

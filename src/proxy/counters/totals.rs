@@ -12,6 +12,7 @@ use crate::model::ending::Ending;
 use crate::model::plan::Plan;
 use crate::model::record::Bytes;
 use crate::model::report::{ConnectFailure, Rejection};
+use chinthe_config::{Forward, Service, Transport};
 use chinthe_core::{BackendId, EndpointId, ServiceId};
 
 /// All counters since the start of the process, summed over the workers.
@@ -19,6 +20,8 @@ use chinthe_core::{BackendId, EndpointId, ServiceId};
 pub struct Counters {
     /// Includes a removed service at least until its last connection has ended.
     pub services: BTreeMap<ServiceId, ServiceCounters>,
+    /// The load of each service, without the connections of the kernel and of old daemons.
+    pub loads: BTreeMap<ServiceId, ServiceLoad>,
     /// The backends of the current plan.
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have not replied to their last clients.
@@ -39,7 +42,7 @@ pub struct Counters {
     pub cut: u64,
 }
 
-/// How busy one service is. A part of [`ServiceCounters`] that is cheap to read.
+/// How busy one service is in this proxy. It is cheaper to read than [`ServiceCounters`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ServiceLoad {
     /// Connections and UDP sessions since the start.
@@ -48,6 +51,35 @@ pub struct ServiceLoad {
     pub active: u64,
     /// Clients wait because a limit of connections is reached.
     pub clients_wait: bool,
+    /// All services together have as many connections as the node allows.
+    pub is_node_full: bool,
+}
+
+/// A limit at which the proxy accepts no further client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionLimit {
+    /// `proxy.max_connections`, or what the file descriptors allow.
+    Node,
+    /// The service's `max_connections`.
+    Service,
+}
+
+impl ServiceLoad {
+    /// The limit that keeps the next client of `service` out, also if no client has come yet.
+    pub fn reached_limit(&self, service: &Service) -> Option<ConnectionLimit> {
+        if service.forward == Forward::Kernel {
+            return None;
+        }
+        if self.is_node_full {
+            return Some(ConnectionLimit::Node);
+        }
+        let Some(own_limit) = service.max_connections else {
+            return self.clients_wait.then_some(ConnectionLimit::Node);
+        };
+        // A new UDP client replaces an idle session, so a healthy UDP service can be at its limit.
+        let is_reached = service.transport == Transport::Tcp && self.active >= own_limit as u64;
+        (is_reached || self.clients_wait).then_some(ConnectionLimit::Service)
+    }
 }
 
 /// Counters of one service.

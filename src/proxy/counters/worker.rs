@@ -111,13 +111,18 @@ impl WorkerCounters {
         self.backends.get(&id)
     }
 
-    /// The load of each service, ordered by [`ServiceIndex`].
-    pub(crate) fn loads(&self) -> impl Iterator<Item = ServiceLoad> {
-        self.services.iter().map(|service| ServiceLoad {
-            connections: service.connections.get(),
-            active: service.active.get(),
-            clients_wait: service.is_full.get() > 0,
-        })
+    /// Adds this worker's load to `sums`. `ids` are the services' ids, ordered by [`ServiceIndex`].
+    pub(crate) fn add_loads_to(
+        &self,
+        sums: &mut BTreeMap<ServiceId, ServiceLoad>,
+        ids: impl Iterator<Item = ServiceId>,
+    ) {
+        for (id, service) in ids.zip(&self.services) {
+            let sum = sums.entry(id).or_default();
+            sum.connections += service.connections.get();
+            sum.active += service.active.get();
+            sum.clients_wait |= service.is_full.get() > 0;
+        }
     }
 
     /// Adds these counters to `sum`. `ids` are the services' ids, ordered by [`ServiceIndex`].

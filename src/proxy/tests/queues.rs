@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use super::harness::{
-    Backend, LONG, LONG_TIMEOUTS, Service, Setup, connect, exchange_byte, logged_service,
+    Backend, LONG, LONG_TIMEOUTS, SERVICE, Service, Setup, connect, exchange_byte, logged_service,
     read_to_end, refusing, reset, settings, targets, wait_until,
 };
-use crate::{Pool, PoolTarget};
+use crate::{ConnectionLimit, Pool, PoolTarget};
 use chinthe_config::{self as config, Timeouts};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -47,6 +47,30 @@ fn pool(backend: &Backend, max_connections: Option<usize>) -> Pool {
     Pool {
         targets,
         ..Pool::default()
+    }
+}
+
+#[test]
+fn a_limit_is_reached_before_a_client_waits_at_it() {
+    for (limit, expected) in [
+        (Limit::Node, ConnectionLimit::Node),
+        (Limit::Service, ConnectionLimit::Service),
+    ] {
+        let echo = Backend::echo();
+        let service = start(limit, 3, &echo);
+        let mut configured = config::Service::clone(&logged_service());
+        configured.max_connections = (limit == Limit::Service).then_some(3);
+        let reached = || service.counters().loads[&SERVICE].reached_limit(&configured);
+        let mut clients = Vec::new();
+        for _ in 0..3 {
+            assert_eq!(reached(), None);
+            let mut client = service.connect();
+            exchange_byte(&mut client);
+            clients.push(client);
+        }
+        assert_eq!(reached(), Some(expected));
+        clients.pop();
+        wait_until(|| reached().is_none());
     }
 }
 

@@ -826,15 +826,29 @@ fn a_udp_service_at_its_limit_is_a_problem_only_if_it_drops_clients() {
         "path_check = false",
         "path_check = false\nprotocol = 'udp'\nmax_connections = 2\ncheck = { type = 'tcp' }",
     )]);
-    for (full_workers, expected) in [(0, &["limit_near"]), (1, &["connection_limit"])] {
-        let counted = pair
-            .counters
-            .services
-            .entry(service_id("myweb"))
-            .or_default();
-        counted.active = 2;
-        counted.full_workers = full_workers;
+    let id = service_id("myweb");
+    pair.counters.services.entry(id).or_default().active = 2;
+    for (clients_wait, expected) in [(false, &["limit_near"]), (true, &["connection_limit"])] {
+        let load = pair.counters.loads.entry(id).or_default();
+        load.active = 2;
+        load.clients_wait = clients_wait;
         assert_eq!(pair.kinds(), expected);
+    }
+}
+
+#[test]
+fn the_limit_of_the_node_concerns_only_services_of_the_proxy() {
+    for (forward, is_full) in [("proxy", true), ("kernel", false)] {
+        let options = format!("forward = '{forward}'\npath_check");
+        let mut pair = Pair::with(&[("path_check", &options)]);
+        let load = pair.counters.loads.entry(service_id("myweb")).or_default();
+        load.is_node_full = true;
+        let problem = Problem::ConnectionLimit {
+            service: "myweb".into(),
+            main_source: None,
+            is_own_limit: false,
+        };
+        assert_eq!(pair.found().contains(&problem), is_full, "{forward}");
     }
 }
 
