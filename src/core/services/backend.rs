@@ -318,7 +318,8 @@ impl Backend {
             .all(|endpoint| endpoint.last_check_failed || endpoint.advice.is_down)
     }
 
-    /// Like [`Self::last_checks_failed`], but the check before or a client's connection has failed, too.
+    /// Like [`Self::last_checks_failed`], but a client's connection has failed, too, or repeated checks
+    /// show that it would.
     pub fn keeps_failing(&self) -> bool {
         if self.settings.has_no_check {
             // Such a backend is tested only after a client has failed.
@@ -326,7 +327,7 @@ impl Backend {
         }
         self.endpoints
             .iter()
-            .all(|endpoint| endpoint.keeps_failing() || endpoint.advice.is_down)
+            .all(|endpoint| endpoint.keeps_failing(&self.settings) || endpoint.advice.is_down)
     }
 
     fn all_endpoints(&mut self) -> impl Iterator<Item = &mut Endpoint> {

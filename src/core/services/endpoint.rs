@@ -298,9 +298,15 @@ impl Endpoint {
             }
     }
 
-    /// Whether the last health check has failed, and is not the only sign of a failure.
-    pub(super) fn keeps_failing(&self) -> bool {
-        self.last_check_failed && (self.equal_results > 1 || self.has_failed())
+    /// Whether the last health check has failed, and is not the only sign that clients fail.
+    ///
+    /// A server that is about to stop often fails its checks on purpose, and serves its clients until
+    /// it is marked as down. So failed checks alone count only if they get no reply at the clients' port.
+    pub(super) fn keeps_failing(&self, settings: &BackendSettings) -> bool {
+        let has_replied = self.failure.as_deref().is_some_and(CheckFailure::is_reply);
+        let would_client_fail = !has_replied && !settings.has_indirect_check;
+        let is_repeated = self.equal_results > 1;
+        self.last_check_failed && (self.has_failed() || is_repeated && would_client_fail)
     }
 
     /// Whether the endpoint is down or ejected.

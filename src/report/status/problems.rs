@@ -156,7 +156,7 @@ problems! {
         "The holder of a VIP has not acquired an address that a reload has added."
         => vip::address_pending;
     ServiceWithoutBackend(service: String, backends: Excerpt<(String, Unusable)>) "service_without_backend" Degraded Node after 0 s:
-        "No backend of a service is usable, or all fail their health checks repeatedly."
+        "No backend of a service is usable, or all that get clients leave repeated health checks at the clients' port without a reply."
         => service::service_without_backend;
     ServiceSilent(service: String) "service_silent" Degraded Node after 0 s:
         "All backends that get the clients of a service are silent."

@@ -174,7 +174,7 @@ impl Pair {
         });
     }
 
-    /// Repeats the result of a backend's health check until it is the verdict.
+    /// Repeats the result of a backend's health check five times. By default that makes it the verdict.
     fn check(&mut self, number: u8, failure: Option<&CheckFailure>) {
         let backend = backend_id("myweb", &format!("web{number}"));
         let address = Some(([192, 168, 56, 10 + number], 80).into());
@@ -329,7 +329,7 @@ fn dead_backends_without_a_health_check_stay_an_outage_between_rare_clients() {
 }
 
 #[test]
-fn one_failed_check_of_each_backend_in_use_is_no_outage_but_two_are() {
+fn one_unanswered_check_of_each_backend_in_use_is_no_outage_but_two_are() {
     let backup = ("name = 'web2'", "name = 'web2'\nbackup = true");
     let first = ("path_check", "balance = 'first'\npath_check");
     for (edits, in_use) in [(&[][..], &[1, 2][..]), (&[backup], &[1]), (&[first], &[1])] {
@@ -340,12 +340,28 @@ fn one_failed_check_of_each_backend_in_use_is_no_outage_but_two_are() {
                     age: Duration::ZERO,
                     backend: backend_id("myweb", &format!("web{number}")),
                     address: Some(([192, 168, 56, 10 + number], 80).into()),
-                    failure: Some(CheckFailure::Status(503)),
+                    failure: Some(CheckFailure::Timeout),
                     is_extra: false,
                 });
             }
             assert_eq!(pair.kinds(), expected, "{edits:?}");
         }
+    }
+}
+
+#[test]
+fn a_primary_that_fails_only_its_health_check_is_no_outage() {
+    let backup = ("name = 'web2'", "name = 'web2'\nbackup = true");
+    for (option, failure) in [
+        ("type = 'http'", CheckFailure::Status(503)),
+        ("port = 8008", CheckFailure::Refused),
+    ] {
+        let check = format!("check = {{ {option}, fall = 10 }}\npath_check");
+        let mut pair = Pair::with(&[backup, ("path_check", &check)]);
+        pair.check(1, Some(&failure));
+        assert_eq!(pair.kinds(), [""; 0], "{option}");
+        pair.check(1, Some(&failure));
+        assert_eq!(pair.kinds(), ["backend_down"], "{option}");
     }
 }
 

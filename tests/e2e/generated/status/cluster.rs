@@ -167,6 +167,9 @@ impl Cluster<Planned> {
                 self.set_process(name, !self.faulty_ports().contains(&CHECKED_PORT))?;
             }
             Fault::ProgramHangs => self.set_servers(name, State::Hangs),
+            Fault::ProgramFails if self.plan.fails_only_check => {
+                self.set_servers(name, State::FailsCheck);
+            }
             Fault::ProgramFails => self.set_servers(name, State::Fails),
             Fault::ProgramIsFull if self.is_fault_in_service() => {
                 let address: SocketAddr = match self.plan.families {

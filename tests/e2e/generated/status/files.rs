@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::bystander;
 use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Plan, Setup};
+use super::server::HEALTH_PATH;
 
 pub(super) const VIP_NAME: &str = "vi_1";
 /// The name of the service, or of the local program's check.
@@ -152,6 +153,9 @@ fn service(plan: &Plan) -> Vec<String> {
         "[service.check]\n{}",
         check_options(plan.check, fall)
     ));
+    if plan.check == Check::Http {
+        lines.push(format!("path = '{HEALTH_PATH}'"));
+    }
     let backend = |name: &str, address: String| {
         format!("[[service.backend]]\nname = '{name}'\naddress = '{address}'")
     };

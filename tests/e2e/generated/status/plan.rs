@@ -113,6 +113,8 @@ pub(super) struct Plan {
     pub(super) has_backups: bool,
     /// `fall` is so high that the faulty primary is not marked as down before the repair.
     pub(super) lacks_verdict: bool,
+    /// A backend with [`Fault::ProgramFails`] still serves its clients, as before a planned stop.
+    pub(super) fails_only_check: bool,
     pub(super) check: Check,
     /// The weight with which the VIP tracks the service or the check.
     pub(super) track_weight: Option<i16>,
@@ -279,6 +281,7 @@ impl Plan {
             has_backend_name: setup.is_service() && random.coin(),
             has_backups: false,
             lacks_verdict: false,
+            fails_only_check: false,
             check: if setup == Primary || random.coin() {
                 Check::Http
             } else {
@@ -316,6 +319,10 @@ impl Plan {
         plan.choose_mistake(&mut random);
         plan.choose_programs(&mut random);
         plan.choose_backups(&mut random);
+        plan.fails_only_check = plan.has(&[Fault::ProgramFails])
+            && plan.is_on_backends()
+            && plan.fails_check()
+            && random.coin();
         plan
     }
 
@@ -472,6 +479,8 @@ impl Plan {
         let is_hidden = self.binds_only_vip
             && self.is_at(&[Place::Standby])
             && self.has(&[Fault::ProgramStops, Fault::PortClosed]);
-        (is_hidden || hangs_unseen || closes_unknown_port || has_errors) && !self.fails_check()
+        let needs_check = is_hidden || hangs_unseen || closes_unknown_port || has_errors;
+        // A TCP proxy can't tell whether the clients get errors, too, or only the check does.
+        needs_check && !self.fails_check() || has_errors && self.lacks_verdict
     }
 }

@@ -17,6 +17,9 @@ use super::plan::FIRST_HOLDER;
 
 pub(super) const PING: &[u8] = b"?";
 
+/// The path that the HTTP check of a backend requests.
+pub(super) const HEALTH_PATH: &str = "/health";
+
 const BACKLOG: i32 = 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,6 +28,8 @@ pub(super) enum State {
     Hangs,
     /// Each HTTP request gets the status 503.
     Fails,
+    /// Only the requests for [`HEALTH_PATH`] get the status 503.
+    FailsCheck,
     /// The server accepts nothing, and its queue is full. Its open connections continue.
     Full,
     /// The port is closed for good. The open connections continue.
@@ -137,7 +142,11 @@ async fn reply(
             continue;
         }
         let is_replica = request.starts_with(b"GET /primary") && name != FIRST_HOLDER;
-        let is_unavailable = is_replica || *state.borrow() == State::Fails;
+        let is_unavailable = match *state.borrow() {
+            State::Fails => true,
+            State::FailsCheck => request.starts_with(format!("GET {HEALTH_PATH}").as_bytes()),
+            _ => is_replica,
+        };
         let status = if is_unavailable {
             "503 Service Unavailable"
         } else {
