@@ -1,6 +1,6 @@
 //! The differences that don't fail the test: intended ones, and known failures.
 
-use super::plan::{Balance, Change, Event, Family, Naming, Plan, Server, is_low};
+use super::plan::{Balance, Change, Event, Family, LARGE_WEIGHT, Naming, Plan, Server, is_low};
 use super::properties::{Difference, Property};
 use super::record::Phase;
 use crate::generated::seeds;
@@ -50,6 +50,11 @@ const INTENDED: &[Exception] = &[
         applies: |plan, phase| {
             plan.balance.is_sticky() && plan.retries == Some(1) && is_redispatched(plan, phase)
         },
+    },
+    Exception {
+        name: "a server with a higher weight than others has been full",
+        properties: &[Property::Shares],
+        applies: |plan, phase| makes_up_for_missed_turns(plan) && phase != Phase::FirstSurvey,
     },
     Exception {
         name: "an upgrade while a `maxconn` is reached",
@@ -138,6 +143,20 @@ fn needs_backup(plan: &Plan, phase: Phase) -> bool {
     let is_needed_before = plan.regular_hosts_before().is_empty() && phase <= Phase::AfterEvent;
     let is_needed_after = plan.regular_hosts_after().is_empty() && phase != Phase::FirstSurvey;
     is_needed_before || is_needed_after
+}
+
+/// Whether haproxy can owe a server many turns. Its round robin skips at most one turn of a full server
+/// for each client, so a server with more turns than another falls behind. It catches up as soon as it
+/// has room. The end of a round cancels the debt, and small weights make the rounds short.
+fn makes_up_for_missed_turns(plan: &Plan) -> bool {
+    let falls_behind = |servers: &[Server]| {
+        let regular = || servers.iter().filter(|server| !server.is_backup);
+        let mut limited = regular().filter(|server| is_low(server.limit));
+        limited
+            .any(|full| regular().any(|other| (LARGE_WEIGHT..full.weight).contains(&other.weight)))
+    };
+    plan.balance == Balance::RoundRobin
+        && (falls_behind(&plan.servers) || falls_behind(&plan.servers_after()))
 }
 
 fn waits_for_verdict(plan: &Plan) -> bool {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::backends;
 use super::plan::{
-    AFFECTED, Balance, Change, Check, Event, Family, HIGH_LIMIT, Layout, Limits, Naming, Plan,
-    QuickFall, SLOW_CHECK, Server, Timeouts, Traffic, Transfer,
+    AFFECTED, Balance, Change, Check, Event, Family, HIGH_LIMIT, LARGE_WEIGHT, Layout, Limits,
+    Naming, Plan, QuickFall, SLOW_CHECK, Server, Timeouts, Traffic, Transfer,
 };
 use crate::support::random_numbers::Random;
 
@@ -339,7 +339,11 @@ fn choose_servers(
     }
     // haproxy's ring of hashes follows small weights only roughly.
     let has_ring = matches!(balance, Balance::Random | Balance::ConsistentSource);
-    let unit = if has_ring || random.coin() { 20 } else { 1 };
+    let unit = if has_ring || random.coin() {
+        LARGE_WEIGHT
+    } else {
+        1
+    };
     let has_weights = random.coin();
     let mut servers = Vec::new();
     for id in 1..=regular + backups {

@@ -186,6 +186,9 @@ pub(super) enum QuickFall {
     FastInterval,
 }
 
+/// The weights of a section are small numbers, or multiples of this one.
+pub(super) const LARGE_WEIGHT: u16 = 20;
+
 /// The `id` and the host of the server that the event happens to.
 pub(super) const AFFECTED: u8 = 1;
 
