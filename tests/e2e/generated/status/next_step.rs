@@ -50,7 +50,7 @@ pub(super) fn check_after_repair(
     let holder = plan.nodes.iter().find(|name| holders.contains(**name));
     let node = *holder.ok_or("no node answers for the VIP")?;
     let served = plan.destinations();
-    if Status::of(cluster.lab.node(node)?)?.is_all_clear() {
+    if !plan.drains_after_repair && Status::of(cluster.lab.node(node)?)?.is_all_clear() {
         check_power_off(cluster, wire, node, &served, found)
     } else {
         check_drain(cluster, wire, node, &served, found)

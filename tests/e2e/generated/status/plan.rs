@@ -131,6 +131,8 @@ pub(super) struct Plan {
     pub(super) drains_next: bool,
     /// That step concerns the holder, and not a standby.
     pub(super) is_holder_next: bool,
+    /// After the repair the holder is drained, also if the status allows a power-off without warning.
+    pub(super) drains_after_repair: bool,
     /// The first holder has the VIP by `chinthe move`, and not by its priority.
     pub(super) is_moved: bool,
     /// The node with the highest priority for the [second VIP](super::bystander).
@@ -299,6 +301,7 @@ impl Plan {
             lasts_long: random.per_mille(100),
             drains_next: random.coin(),
             is_holder_next: random.per_mille(750),
+            drains_after_repair: false,
             is_moved: random.per_mille(300),
             second_holder: FIRST_HOLDER,
             is_second_udp: false,
@@ -323,6 +326,7 @@ impl Plan {
             && plan.is_on_backends()
             && plan.fails_check()
             && random.coin();
+        plan.drains_after_repair = random.per_mille(300);
         plan
     }
 
