@@ -665,6 +665,11 @@ impl VipInstance {
         }
     }
 
+    /// Whether this node holds the VIP, or has a share of its new clients.
+    pub fn gets_clients(&self) -> bool {
+        self.state() == VipState::Active || self.ring_view.serves
+    }
+
     fn holds_or_acquires(&self) -> bool {
         self.state() == VipState::Active || self.election.is_acquiring()
     }

@@ -87,11 +87,9 @@ impl Observer {
         history
             .traffic
             .update(&snapshot.node.config, counters, snapshot.now);
-        history.traffic.forget_unused(
-            &snapshot.core,
-            &snapshot.node.config,
-            &snapshot.node.identity.name,
-        );
+        history
+            .traffic
+            .forget_unused(&snapshot.core, &snapshot.node.config);
         history.knows_cluster = history.knows_cluster || problems::knows_cluster(snapshot);
         let mut found = Vec::new();
         if !history.knows_cluster {

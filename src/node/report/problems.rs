@@ -554,14 +554,14 @@ impl Search<'_> {
             }
         }
         // A node that waits beside a replica is meant to have no backend, so the rest doesn't apply.
-        if has_backend_elsewhere && !self.gets_clients(configured) {
+        if has_backend_elsewhere && self.gets_clients(configured) != Some(true) {
             return;
         }
 
         // The proxy also turns clients away if backends pass their checks but refuse connections.
         if self.lacks_backend(service)
             || incidents.turns_clients_away(service.id(), *now)
-            || self.is_still_full(service)
+            || self.is_still_full(service) && self.gets_clients(configured) != Some(false)
         {
             let reasons = backends().map(|(configured, backend)| {
                 (
@@ -785,9 +785,9 @@ impl Search<'_> {
         }
     }
 
-    /// Whether this node holds a VIP that the clients of a service use: one that tracks the service,
-    /// or any if none does.
-    fn gets_clients(&self, service: &config::Service) -> bool {
+    /// Whether this node serves a VIP that the clients of a service use: one that tracks the service,
+    /// or else one at which the service listens. `None` if there is no such VIP.
+    fn gets_clients(&self, service: &config::Service) -> Option<bool> {
         let Snapshot { core, node, .. } = self.snapshot;
         let tracks = |vip: &config::Vip| {
             vip.track
@@ -795,15 +795,11 @@ impl Search<'_> {
                 .any(|track| track.what == Tracked::Service(service.id))
         };
         let is_tracked = node.config.vips.iter().any(tracks);
-        let mut used = node
-            .config
-            .vips
-            .iter()
-            .filter(|vip| tracks(vip) || !is_tracked);
-        used.any(|vip| {
-            core.vip(vip.id)
-                .is_some_and(|vip| vip.state() == VipState::Active)
-        })
+        let is_used =
+            |vip: &&config::Vip| tracks(vip) || !is_tracked && vip.services.contains(&service.id);
+        let mut used = node.config.vips.iter().filter(is_used).peekable();
+        used.peek()?;
+        Some(used.any(|vip| core.vip(vip.id).is_some_and(VipInstance::gets_clients)))
     }
 
     fn why_unusable(&self, configured: &config::Backend, backend: &Backend) -> Unusable {

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use super::incidents::RECENT;
 use chinthe_config::Config;
-use chinthe_core::{BackendId, Core, EndpointId, Time, VipId, VipState};
+use chinthe_core::{BackendId, Core, EndpointId, Time, VipId};
 use chinthe_proxy::{BackendCounters, Counters, Streak};
-use chinthe_wire::member_id;
 
 /// A backend is silent after this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
@@ -83,11 +82,8 @@ impl TrafficWatch {
 
     /// Resets the count of unanswered connections where no reply could reset it any more: for
     /// addresses that get no clients or needn't reply, and for all when a VIP has left this node.
-    pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config, node: &str) {
-        let me = member_id(node);
-        let vips = core.vips().iter();
-        let served =
-            vips.filter(|vip| vip.state() == VipState::Active || vip.serving_nodes().contains(&me));
+    pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config) {
+        let served = core.vips().iter().filter(|vip| vip.gets_clients());
         let before = std::mem::replace(
             &mut self.served,
             served.map(chinthe_core::VipInstance::id).collect(),

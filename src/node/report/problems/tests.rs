@@ -275,7 +275,7 @@ impl Pair {
             self.run_for(1);
             let config = &self.own.node.config;
             self.traffic.update(config, &self.counters, self.own.now);
-            self.traffic.forget_unused(&self.own.core, config, "ha1");
+            self.traffic.forget_unused(&self.own.core, config);
         }
     }
 
@@ -834,6 +834,27 @@ fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_fr
     pair.counters.backends.entry(web1).or_default().connections += 1;
     pair.relay("web1", 1, 0, 0);
     assert_eq!(pair.kinds(), [""; 0]);
+}
+
+#[test]
+fn a_full_backend_is_no_problem_of_a_node_whose_clients_have_moved_away() {
+    for (listen, stays) in [("0.0.0.0:80", false), ("127.0.0.1:80", true)] {
+        let mut pair = Pair::with(&[
+            ("name = 'web1'", "name = 'web1'\nmax_connections = 2"),
+            ("name = 'web2'", "name = 'web2'\nbackup = true"),
+            ("0.0.0.0:80", listen),
+        ]);
+        let web1 = backend_id("myweb", "web1");
+        pair.counters.backends.entry(web1).or_default().active = 2;
+        pair.set_node("ha1", AdminState::Drain);
+        pair.relay("web1", 5, 0, 0);
+        // A client from before the drain times out in the queue.
+        let Snapshot { incidents, now, .. } = &mut pair.own;
+        incidents.record_turned_away(service_id("myweb"), *now);
+        pair.relay("web1", 10, 0, 0);
+        let is_reported = pair.kinds().contains(&"service_without_backend");
+        assert_eq!(is_reported, stays, "{listen}");
+    }
 }
 
 #[test]
