@@ -357,6 +357,18 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
+  - name: clients that a former holder has turned away are no outage any more
+    interval: 15s
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x20 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 0x20 }
+      - { series: 'chinthe_service_up{cluster="c",node="b",service="s"}', values: 1x20 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x20 }
+      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="s",reason="no_backend"}', values: 0 7x19 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
   - name: clients wait for a failing primary beside a healthy backup
     interval: 1m
     input_series:

@@ -331,13 +331,13 @@ groups:
 
       # Services
       - alert: ChintheServiceEmpty
-        # The problem of a single node counts only if that node gets clients, or has turned some away.
+        # The problem of a single node counts only if that node gets clients, or still turns some away.
         expr: |
           group by (cluster, service) (
             label_replace(chinthe_node_problems{kind="service_without_backend"}, "service", "$1", "subject", "(.+)")
               and on (cluster, node, service) (
                 chinthe_service_up unless on (cluster, service) chinthe_service_up == 1
-                  or increase(chinthe_service_connections_rejected_total{reason="no_backend"}[5m]) > 0
+                  or irate(chinthe_service_connections_rejected_total{reason="no_backend"}[5m]) > 0
                   or chinthe_outage{cause="no_backend"} == 1
               )
           )
