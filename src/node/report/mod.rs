@@ -269,11 +269,14 @@ impl Reporter {
             self.incidents.record_rejected(from, reason, clock::now());
         }
         let labels = [metric_label(channel), reason.as_str()];
-        self.metrics
-            .counters
-            .peer_messages_rejected
-            .with(labels)
-            .inc();
+        let rejected = self.metrics.counters.peer_messages_rejected.with(labels);
+        rejected.inc();
+        // The beacons of another cluster never end, and would crowd out all other events. The first
+        // one is logged, because it can show a mistyped name.
+        let is_other_cluster = channel == seal::Channel::Beacon && reason == seal::Reject::Cluster;
+        if is_other_cluster && rejected.get() > 1 {
+            return;
+        }
         // Don't log rejections that occur in normal operation: the first datagram of a new peer is
         // unproven, and a reboot or reordered packets look like a replay.
         if matches!(reason, seal::Reject::Unproven | seal::Reject::Replayed) {

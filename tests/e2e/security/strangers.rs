@@ -160,8 +160,23 @@ fn a_node_with_a_wrong_secret_changes_nothing(sandbox: Sandbox) -> Outcome {
 fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
     let cluster = start_with_a_third(sandbox)?;
     let ha3 = cluster.node("ha3")?;
-    fs::write(ha3.config(), DEFAULT_CONFIG.with("cluster.name", "yourweb"))?;
-    assert_refused(&cluster, "cluster", 20.0, || Ok(ha3.start()?))
+    // Only the holder of a VIP sends beacons.
+    let own_vip = "[[vip]]\nname = 'own'\naddress = '192.168.56.70'\ninterface = 'eth1'\n";
+    fs::write(
+        ha3.config(),
+        DEFAULT_CONFIG.with("cluster.name", "yourweb") + own_vip,
+    )?;
+    assert_refused(&cluster, "cluster", 20.0, || Ok(ha3.start()?))?;
+
+    // So many beacons take longer than the pause between two equal log lines.
+    let ha1 = cluster.node("ha1")?;
+    let series = r#"chinthe_peer_messages_rejected_total{channel="beacon",reason="cluster"}"#;
+    let has_enough = || ha1.metric(series).is_ok_and(|count| count > Some(130.0));
+    cluster
+        .lab
+        .wait_for("130 refused beacons", 3 * WAIT_TIMEOUT, has_enough)?;
+    assert_eq!(ha1.log_text().matches(r#"channel="beacon""#).count(), 1);
+    Ok(())
 }
 
 /// The node doesn't know the others, but the address answers for longer than any lease.
