@@ -162,11 +162,13 @@ impl World {
             .into_iter()
             .chain([advertisement])
         {
+            let is_unicast = advertisement.broadcast_sequence.is_some();
+            let blocked = self.network.closed_port.filter(|_| is_unicast);
             let payload = Arc::new(Payload::Message(Message::Advertisement(advertisement)));
             let Some((incarnation, counter)) = self.next_counter(index) else {
                 return;
             };
-            for to in 0..self.machines.len() {
+            for to in (0..self.machines.len()).filter(|to| blocked != Some(*to)) {
                 self.send_as(is_routine, index, to, (incarnation, counter), &payload);
             }
         }

@@ -1,9 +1,9 @@
-//! Nodes between which a firewall drops all messages. Only their ARP packets pass, so they can't
-//! elect a holder.
+//! Firewalls that drop the messages between nodes: all of them, or those to one node's cluster port.
 
 use std::time::Duration;
 
 use crate::machine::{Common, Node};
+use crate::takeover::cluster_with;
 use crate::trace::Trace;
 use crate::world::World;
 
@@ -38,5 +38,29 @@ fn of_nodes_that_start_together_behind_a_firewall_only_one_holds_the_vip() {
             .filter(|machine| machine.answers(0))
             .count();
         assert_eq!(holders, 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_node_that_receives_only_beacons_gets_no_vip_that_needs_votes() {
+    for nodes in [3, 4, 5] {
+        for seed in 0..10 {
+            let mut world = cluster_with(nodes, seed, &Common::defaults(true));
+            world.network.closed_port = Some(0);
+            world.run_to(world.now + Duration::from_secs(3));
+            // The first node has the highest priority, so its failback becomes due in this time.
+            for _ in 0..6000 {
+                world.run_to(world.now + Duration::from_millis(20));
+                assert!(
+                    world.machines[1].answers(0),
+                    "{nodes} nodes, seed {seed}, at {:?}",
+                    world.now
+                );
+            }
+            world.network.closed_port = None;
+            world.run_to(world.now + Duration::from_secs(5));
+            assert!(world.machines[0].answers(0), "{nodes} nodes, seed {seed}");
+            assert_eq!(world.invariants.violations, []);
+        }
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct Network {
     connected_since: Vec<Time>,
     /// Firewalls on the machines drop the messages of other nodes. ARP passes.
     pub(crate) drops_messages: bool,
+    /// The machine whose firewall drops all unicast messages to it. Beacons pass.
+    pub(crate) closed_port: Option<usize>,
     /// When all its faults ended.
     pub(crate) healed_at: Time,
 }
@@ -62,6 +64,7 @@ impl Network {
             cut: vec![false; stations * stations],
             connected_since: vec![Time::ZERO; stations * stations],
             drops_messages: false,
+            closed_port: None,
             healed_at: Time::ZERO,
         }
     }

@@ -805,6 +805,9 @@ impl World {
         counter: u64,
         payload: &Arc<Payload>,
     ) {
+        if self.network.closed_port == Some(to) {
+            return self.record_loss(payload.name());
+        }
         let is_routine = match &**payload {
             Payload::Message(message) => self.name_of_message(from, to, message).is_none(),
             Payload::Guard { .. } | Payload::Challenge | Payload::Proof => false,

@@ -103,8 +103,8 @@ impl Situation<'_> {
         timing::claim_time(self.vips)
     }
 
-    /// Whether this node wants the VIP, and exchanges advertisements with enough voters for a
-    /// majority, if it needs one (R15 of `PROTOCOL.md`).
+    /// Whether this node wants the VIP, and exchanges unicast advertisements with enough voters
+    /// for a majority, if it needs one (R15 of `PROTOCOL.md`).
     pub(super) fn may_claim(&self) -> bool {
         let lately = self.timing.grant() + self.timing.interval * 2;
         // A holder that receives nothing can lose its majority before the members count as dead.

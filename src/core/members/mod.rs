@@ -441,10 +441,8 @@ impl Members {
 
     /// The members whose multicast advertisements arrive, while their unicast ones don't.
     pub fn only_multicast(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
-        self.responsive(now).filter(|(_, member)| {
-            member.last_seen_at.since(member.unicast_at)
-                > member.advertisement.interval * BLOCKED_INTERVALS
-        })
+        self.responsive(now)
+            .filter(|(_, member)| member.lacks_unicast())
     }
 
     /// All members that advertise a VIP, and what they advertise about it.
@@ -598,8 +596,8 @@ impl Members {
             .any(|other| other.vip.mac == mac && other.member.is_responsive(now))
     }
 
-    /// The alive members that exchange advertisements with `member` in both directions, by their
-    /// latest reports.
+    /// The alive members that exchange unicast advertisements with `member` in both directions, by
+    /// their latest reports. Votes need that path: beacons don't carry them.
     pub(crate) fn connected_to(
         &self,
         id: MemberId,
@@ -611,9 +609,9 @@ impl Members {
         })
     }
 
-    /// The members that receive this node, `me`: they are alive or suspect, and had received it
-    /// within `time` when they last advertised. Advertisements that arrived before `since` don't
-    /// count.
+    /// The members that exchange unicast advertisements with this node, `me`: they are alive or
+    /// suspect, and had received it within `time` when they last advertised. Advertisements that
+    /// arrived before `since` don't count.
     pub(crate) fn receivers_of(
         &self,
         me: MemberId,
@@ -622,7 +620,8 @@ impl Members {
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.alive_or_suspect(now).filter(move |(_, member)| {
-            member.advertised_at >= since
+            member.unicast_at >= since
+                && member.has_unicast_with(me)
                 && member
                     .last_receipt_from(me)
                     .is_some_and(|at| member.advertised_at.since(at) < time)
@@ -734,11 +733,29 @@ impl Member {
             && own_age.max(their_age) >= interval * MISSED_INTERVALS
     }
 
-    /// Whether the member had recently received an advertisement from `other` when it sent its
-    /// newest one.
+    /// Whether the member's beacons arrive here, while its unicast advertisements don't.
+    fn lacks_unicast(&self) -> bool {
+        let gap = self.last_seen_at.since(self.unicast_at);
+        gap > self.advertisement.interval * RESPONSIVE_INTERVALS
+    }
+
+    /// Whether the member reports that only the beacons of `other` reach it.
+    pub fn lacks_unicast_from(&self, other: MemberId) -> bool {
+        let senders = &self.advertisement.extension.only_multicast_from;
+        senders.contains(&other)
+    }
+
+    /// Whether neither the member nor this node, `me`, receives only the beacons of the other one.
+    pub(crate) fn has_unicast_with(&self, me: MemberId) -> bool {
+        !self.lacks_unicast() && !self.lacks_unicast_from(me)
+    }
+
+    /// Whether the member had recently received a unicast advertisement from `other` when it sent
+    /// its newest one.
     fn has_recently_seen(&self, id: MemberId, other: &Self) -> bool {
         let recent = suspect_after(other.advertisement.interval);
-        age_of(&self.advertisement, id).is_some_and(|age| age < recent)
+        let is_recent = age_of(&self.advertisement, id).is_some_and(|age| age < recent);
+        is_recent && !self.lacks_unicast_from(id)
     }
 
     /// When the member becomes suspect if it stays silent.

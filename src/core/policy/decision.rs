@@ -321,7 +321,8 @@ impl<'a> Choice<'a> {
         let connected = members.connected_to(id, member, now).chain([(id, member)]);
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
         let votes = voting.map(|(id, voter)| (id, voter.voters()));
-        let own_vote = node.can_vote.then_some((me, own_list));
+        let can_send_vote = node.can_vote && member.has_unicast_with(me);
+        let own_vote = can_send_vote.then_some((me, own_list));
         !member.voters().would_elect(id, votes.chain(own_vote))
     }
 
