@@ -200,7 +200,8 @@ fn no_connection_is_reset_while_one_node_does_not_receive_another() {
             world.inject(&Fault::Start(1));
             world.run_to(world.now + SECOND * 10);
         }
-        watch(&mut world, &all, SECOND * 10);
+        let dropped = watch(&mut world, &all, SECOND * 10);
+        assert!(restarts || dropped.is_zero(), "{dropped:?}");
         assert_eq!(serving(&mut world, 0), all.len());
 
         world.inject(&cut(false));
@@ -209,6 +210,29 @@ fn no_connection_is_reset_while_one_node_does_not_receive_another() {
         for index in all {
             assert!(!world.daemon_mut(index).core.vips()[0].ring().is_in_doubt);
         }
+    }
+}
+
+#[test]
+fn a_node_that_the_holder_does_not_receive_keeps_its_connections_and_loses_its_share() {
+    for majority in [false, true] {
+        let common = Common {
+            is_all_active: true,
+            ..Common::defaults(majority)
+        };
+        let all = [0, 1, 2];
+        let mut world = cluster_with(all.len(), 1, &common);
+        world.inject(&Fault::Cut {
+            from: 1,
+            to: 0,
+            cut: true,
+        });
+        assert_eq!(watch(&mut world, &all, SECOND * 20), Duration::ZERO);
+        assert_eq!(serving(&mut world, 0), 2);
+
+        world.inject(&Fault::PowerOff(1));
+        watch(&mut world, &[0, 2], SECOND * 5);
+        assert_eq!(follow(&world, 0, 0, 1), Fate::Reset);
     }
 }
 

@@ -165,10 +165,7 @@ impl RingView {
             outputs.push(Output::Order(vip.id, VipOrder::SetRing(ring)));
         }
 
-        let others: Vec<_> = others
-            .into_iter()
-            .filter(|other| !other.is_skipped && other.vip.serves)
-            .collect();
+        let others: Vec<_> = others.into_iter().filter(|other| other.has_share).collect();
         self.serves = vip.is_all_active && self.may_serve(vip, role, &others, context);
         self.serving = others
             .iter()
@@ -241,29 +238,37 @@ impl RingView {
             } else {
                 skip_after + timeout
             };
-            let given_up_at = member.last_seen_at() + silence;
-            if now >= given_up_at {
-                continue;
-            }
-            self.awaits_holder |= is_replaced;
+            let outdated_at = member.last_seen_at() + silence;
             let mut seen_at = member.last_seen_at();
             if now >= seen_at + doubt_after {
                 seen_at = seen_at.max(last_seen_by_others(id, context));
             }
+            let given_up_at = if is_replaced {
+                outdated_at
+            } else {
+                seen_at + silence
+            };
+            if now >= given_up_at {
+                continue;
+            }
+            self.awaits_holder |= is_replaced;
             if is_replaced && now >= seen_at + doubt_after {
                 // Keep the ring in doubt until a returning holder could have got the VIP back.
                 // Passing packets on doesn't save those of its connections that have no socket,
                 // such as Docker's, so they must not be reset meanwhile.
                 self.doubts_until = self.doubts_until.max(now + context.node.timing.failback());
             }
-            let times = [seen_at + doubt_after, seen_at + skip_after, given_up_at];
+            let doubted_at = seen_at + doubt_after;
+            let skipped_at = seen_at + skip_after;
+            let times = [doubted_at, skipped_at, outdated_at, given_up_at];
             self.wake_at(times.into_iter().filter(|at| now < *at).min());
             let has_other_view = !member.receives_same_nodes(context.me);
             others.push(Other {
                 id,
                 vip,
-                is_doubted: is_replaced || has_other_view || now >= times[0],
-                is_skipped: now >= times[1],
+                is_doubted: is_replaced || has_other_view || now >= doubted_at,
+                is_skipped: now >= skipped_at,
+                has_share: vip.serves && now < skipped_at.min(outdated_at),
             });
         }
         others
@@ -383,6 +388,9 @@ struct Other<'a> {
     vip: &'a VipAdvertisement,
     is_doubted: bool,
     is_skipped: bool,
+    /// The member gets new connections. One that only other nodes receive doesn't for long, because
+    /// this node would not learn of its drain.
+    has_share: bool,
 }
 
 /// The node whose test packets this one expects. That is the holder, or on
@@ -414,8 +422,8 @@ fn peer(
     best.map(|other| other.vip.mac)
 }
 
-/// When any member last received an advertisement of `id`. With that time, a few lost datagrams
-/// between two nodes don't change the ring.
+/// When any member last received an advertisement of `id`. With that time, neither lost datagrams
+/// nor a firewall between two nodes change the ring.
 fn last_seen_by_others(id: MemberId, context: &Context<'_>) -> Time {
     let receipts = context
         .members
