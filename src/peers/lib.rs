@@ -5,7 +5,7 @@
 //! | 7780/udp | advertisements, peer queries, resignations, votes | daemon | each member |
 //! | 7780/udp | the resignation for a dead daemon | its guard | each member |
 //! | 7780/udp | gossip | gossip thread | members |
-//! | 7781/udp | beacons: the advertisements of a holder | daemon | multicast group 239.255.77.81 |
+//! | 7781/udp | beacons: the advertisements of a node that holds a VIP or has its connections | daemon | multicast group 239.255.77.81 |
 //!
 //! Beacons use the interfaces of the VIPs, all other datagrams the node's own address. So a member
 //! that can't receive the holder on one network can receive it on the other.
@@ -187,11 +187,11 @@ impl Peers {
         &self.recipients
     }
 
-    /// Sends an advertisement to all addresses, and also as a beacon if this node holds a VIP.
+    /// Sends an advertisement to all addresses, and `with_beacon` also by multicast.
     /// Returns the number of unicast messages and of beacons.
-    pub fn advertise(&mut self, advertisement: Advertisement, holder: bool) -> (u64, u64) {
+    pub fn advertise(&mut self, advertisement: Advertisement, with_beacon: bool) -> (u64, u64) {
         let mut beacons = 0;
-        if holder {
+        if with_beacon {
             // First, because the kernel renews the fence's lease when it sees the beacon leave.
             let beacon = Advertisement {
                 broadcast_sequence: None,
@@ -302,7 +302,7 @@ impl Peers {
             Ok(Opened::Proven(_)) => Received::Proven(from.ip()),
             Ok(Opened::UnprovenBeacon(body)) => {
                 let sender = message::split_beacon(&body).map_or(from.ip(), |(sender, _)| sender);
-                self.contact_holder(sender, now);
+                self.contact_sender(sender, now);
                 Received::Rejected(channel, Reject::Unproven, from)
             }
             Err(reject) => {
@@ -314,7 +314,7 @@ impl Peers {
 
     /// Begins the handshake with the sender of a beacon. So a node finds its cluster without a seed
     /// that runs. The query is shorter than the beacon, so a recording does not multiply traffic.
-    fn contact_holder(&mut self, address: IpAddr, now: Time) {
+    fn contact_sender(&mut self, address: IpAddr, now: Time) {
         let is_recipient = self.recipients.contains(&(address, PORT).into());
         if !is_recipient && now.since(self.discovery_sent_at) >= DISCOVERY_INTERVAL {
             self.discovery_sent_at = now;

@@ -1,4 +1,4 @@
-//! The destination of beacons: the multicast advertisements of VIP holders.
+//! The destination of beacons: the multicast advertisements of the nodes that serve a VIP.
 
 use std::net::Ipv4Addr;
 

@@ -55,7 +55,7 @@ pub(super) struct Advertiser {
     renew_holds_at: Time,
 }
 
-/// Whether this node may send a beacon, the multicast advertisement that keeps its fence open. It
+/// Whether this node may send a beacon, a multicast advertisement, to keep its fence open. It
 /// may if it holds a VIP, and its grants outlast the time for which the beacon opens the fence.
 pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
@@ -66,6 +66,19 @@ pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> b
             .is_none_or(|quorum| quorum.granted_until(vip.addresses()) >= fence_closes_at)
     };
     held.peek().is_some() && held.all(is_granted)
+}
+
+/// Whether this node sends beacons although it holds no VIP, because it may have connections of one.
+/// A holder whose firewall drops the unicast messages would otherwise count this node as dead, and
+/// reset them.
+///
+/// Such a beacon must keep no fence open. With a majority none is sent: that holder loses its votes
+/// before it resets anything, and the end of its fence must depend on its grants alone.
+fn beacons_for_ring(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+    node.quorum.is_none()
+        && now >= node.fence_closes_at
+        && vips.iter().any(VipInstance::is_in_ring)
+        && !vips.iter().any(VipInstance::holds_or_acquires)
 }
 
 impl Advertiser {
@@ -150,7 +163,7 @@ impl Advertiser {
             node.fence_closes_at = node.fence_closes_at.min(closes_at);
             self.is_beacon_due = true;
         }
-        is_allowed
+        is_allowed || beacons_for_ring(node, vips, now)
     }
 
     /// Sets the time of the next regular advertisement. An extra advertisement doesn't shift the

@@ -670,11 +670,11 @@ impl VipInstance {
         self.state() == VipState::Active || self.ring_view.serves
     }
 
-    fn holds_or_acquires(&self) -> bool {
+    pub(crate) fn holds_or_acquires(&self) -> bool {
         self.state() == VipState::Active || self.election.is_acquiring()
     }
 
-    fn is_in_ring(&self) -> bool {
+    pub(crate) fn is_in_ring(&self) -> bool {
         self.presence.is_in_ring() || self.settings().is_all_active && self.holds_or_acquires()
     }
 

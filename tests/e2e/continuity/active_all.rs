@@ -12,7 +12,7 @@ use socket2::{Domain, Socket, Type};
 use crate::support::active_cluster::{ECHO_PORT, config, echo};
 use crate::support::cluster::{self, Cluster, VIP, WAIT_TIMEOUT};
 use crate::support::edit::{Edit, toml};
-use crate::support::firewall::save_rules;
+use crate::support::firewall::{drop_packets, save_rules};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
@@ -35,6 +35,9 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(by_source_each_client_has_one_node_and_the_change_ends_no_connection)
         .rewrites_packets(),
     test_fn!(a_node_that_clients_would_not_reach_gets_no_share).rewrites_packets(),
+    test_fn!(a_closed_cluster_port_of_the_holder_ends_no_connection)
+        .rewrites_packets()
+        .long(),
     test_fn!(status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vip)
         .rewrites_packets()
         .long(),
@@ -310,6 +313,27 @@ fn syn_cookies_and_datagrams_reach_every_node_also_after_a_reload_of_the_firewal
             .contains("ha1 33 %, ha2 33 %, ha3 33 %")
     );
     Ok(())
+}
+
+fn a_closed_cluster_port_of_the_holder_ends_no_connection(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = Cluster::start_active(sandbox, None)? else {
+        return Ok(());
+    };
+    let mut open = cluster.connect(60)?;
+    drop_packets(cluster.ha(1).machine(), "input", "udp dport 7780")?;
+    // A node without any message is given up after 4.3 s.
+    let end = Instant::now() + Duration::from_secs(7);
+    while Instant::now() < end {
+        echo(&open)?;
+    }
+    cluster.await_problem("7780")?;
+    cluster.await_shares(&[1, 2, 3])?;
+
+    // The holder also learns of a change.
+    cluster.tell(2, "drain --node ha2")?;
+    cluster.await_shares(&[1, 3])?;
+    open.extend(cluster.connect(60)?);
+    echo(&open)
 }
 
 fn a_node_that_clients_would_not_reach_gets_no_share(sandbox: Sandbox) -> Outcome {

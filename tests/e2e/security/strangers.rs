@@ -160,7 +160,7 @@ fn a_node_with_a_wrong_secret_changes_nothing(sandbox: Sandbox) -> Outcome {
 fn a_node_of_another_cluster_changes_nothing(sandbox: Sandbox) -> Outcome {
     let cluster = start_with_a_third(sandbox)?;
     let ha3 = cluster.node("ha3")?;
-    // Only the holder of a VIP sends beacons.
+    // A node without a VIP sends no beacons.
     let own_vip = "[[vip]]\nname = 'own'\naddress = '192.168.56.70'\ninterface = 'eth1'\n";
     fs::write(
         ha3.config(),
