@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use chinthe_core::Tracked;
+use chinthe_core::{ServiceId, Tracked};
 
 use super::admin::Admin;
 use super::checks::{Check, CheckKind};
@@ -73,6 +73,19 @@ impl Config {
     pub fn vip_interfaces(&self, node: &str) -> BTreeSet<String> {
         let interfaces = self.vips.iter().filter_map(|vip| vip.interface.on(node));
         interfaces.cloned().collect()
+    }
+
+    /// The VIPs at whose addresses a service listens, and through which it gets its clients.
+    pub fn vips_of(&self, service: ServiceId) -> impl Iterator<Item = &Vip> {
+        let vips = self.vips.iter();
+        vips.filter(move |vip| vip.services.contains(&service))
+    }
+
+    /// Whether a node gets clients of a service. `serves` is true for the VIPs whose new clients reach
+    /// that node. A service at no VIP gets clients on every node.
+    pub fn gets_clients(&self, service: ServiceId, serves: impl FnMut(&Vip) -> bool) -> bool {
+        let mut vips = self.vips_of(service).peekable();
+        vips.peek().is_none() || vips.any(serves)
     }
 
     /// The services with `forward = "kernel"`.

@@ -665,9 +665,11 @@ impl VipInstance {
         }
     }
 
-    /// Whether this node holds the VIP, or has a share of its new clients.
+    /// Whether new clients of the VIP reach this node: it has a share, or no node has one and it
+    /// is the holder.
     pub fn gets_clients(&self) -> bool {
-        self.state() == VipState::Active || self.ring_view.serves
+        let is_only_holder = self.state() == VipState::Active && self.serving_nodes().is_empty();
+        self.ring_view.serves || is_only_holder
     }
 
     pub(crate) fn holds_or_acquires(&self) -> bool {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use chinthe_config::{self as config, Config};
-use chinthe_core::paths::addresses_at;
 use chinthe_report::status::{
     Checked, CheckedPath, Outage, PathError, PathFault, Problem, Verdict, Vip, local_port_name,
 };
@@ -20,21 +19,18 @@ pub(super) fn of_service(
     if problems.is_empty() {
         return None;
     }
-    let listens_at = |vip: &&config::Vip| {
-        vip.ips()
-            .any(|ip| addresses_at(ip, &service.listen).next().is_some())
-    };
-    let used: BTreeSet<_> = config
-        .vips
-        .iter()
-        .filter(listens_at)
-        .map(|vip| &vip.name)
-        .collect();
+    let used: BTreeSet<_> = config.vips_of(service.id).map(|vip| &vip.name).collect();
     let vips: Vec<_> = vips.iter().filter(|vip| used.contains(&vip.name)).collect();
     let vacant = vips.iter().filter(|vip| vip.holder.is_none());
     let vacant: Vec<_> = vacant.map(|vip| &vip.name).collect();
     if vacant.is_empty() {
-        return at_vips(&service.name, &vips, problems);
+        let gets_clients = |node: &str| {
+            config.gets_clients(service.id, |configured| {
+                let vip = vips.iter().find(|vip| vip.name == configured.name);
+                vip.is_some_and(|vip| vip.share_of(node) > 0.0)
+            })
+        };
+        return at_vips(&service.name, &vips, gets_clients, problems);
     }
     // A VIP has no holder for a moment in each move. The problem appears only if that lasts.
     let is_lasting = problems.iter().any(|(_, problem)| match problem {
@@ -56,7 +52,8 @@ pub(super) fn of_programs(
     }
     let of_port = |port: &u16| {
         let name = local_port_name(*port);
-        at_vips(&name, &[vip], problems).map(|outage| (name, outage))
+        let gets_clients = |node: &str| vip.share_of(node) > 0.0;
+        at_vips(&name, &[vip], gets_clients, problems).map(|outage| (name, outage))
     };
     let outages: BTreeMap<_, _> = vip.local_ports.iter().filter_map(of_port).collect();
     if !outages.is_empty() {
@@ -93,11 +90,14 @@ pub(super) fn of_programs(
 }
 
 /// The outage of the service or local port with this name, at VIPs that all have a holder.
-fn at_vips(name: &str, vips: &[&Vip], problems: &[(&str, &Problem)]) -> Option<Outage> {
-    // A problem is an outage only on a node that gets clients; elsewhere it costs only redundancy. If
-    // a service listens at no VIP, every node gets clients.
-    let gets_clients =
-        |node: &str| vips.is_empty() || vips.iter().any(|vip| vip.share_of(node) > 0.0);
+///
+/// A problem is an outage only on a node that `gets_clients`; elsewhere it costs only redundancy.
+fn at_vips(
+    name: &str,
+    vips: &[&Vip],
+    gets_clients: impl Fn(&str) -> bool,
+    problems: &[(&str, &Problem)],
+) -> Option<Outage> {
     let of_nodes = problems.iter().filter_map(|(node, problem)| {
         let (service, outage) = match problem {
             Problem::ServiceWithoutBackend { service, .. } => (service, Outage::NoBackend),

@@ -552,14 +552,14 @@ impl Search<'_> {
             }
         }
         // A node that waits beside a replica is meant to have no backend, so the rest doesn't apply.
-        if has_backend_elsewhere && self.gets_clients(configured) != Some(true) {
+        if has_backend_elsewhere && !self.needs_primary(configured) {
             return;
         }
 
         // The proxy also turns clients away if backends pass their checks but refuse connections.
         if self.lacks_backend(service)
             || incidents.turns_clients_away(service.id(), *now)
-            || self.is_still_full(service) && self.gets_clients(configured) != Some(false)
+            || self.is_still_full(service) && self.gets_clients(configured)
         {
             let reasons = backends().map(|(configured, backend)| {
                 (
@@ -783,21 +783,28 @@ impl Search<'_> {
         }
     }
 
-    /// Whether this node serves a VIP that the clients of a service use: one that tracks the service,
-    /// or else one at which the service listens. `None` if there is no such VIP.
-    fn gets_clients(&self, service: &config::Service) -> Option<bool> {
-        let Snapshot { core, node, .. } = self.snapshot;
-        let tracks = |vip: &config::Vip| {
-            vip.track
-                .iter()
-                .any(|track| track.what == Tracked::Service(service.id))
-        };
-        let is_tracked = node.config.vips.iter().any(tracks);
-        let is_used =
-            |vip: &&config::Vip| tracks(vip) || !is_tracked && vip.services.contains(&service.id);
-        let mut used = node.config.vips.iter().filter(is_used).peekable();
-        used.peek()?;
-        Some(used.any(|vip| core.vip(vip.id).is_some_and(VipInstance::gets_clients)))
+    fn serves(&self, vip: &config::Vip) -> bool {
+        let instance = self.snapshot.core.vip(vip.id);
+        instance.is_some_and(VipInstance::gets_clients)
+    }
+
+    fn gets_clients(&self, service: &config::Service) -> bool {
+        let config = &self.snapshot.node.config;
+        config.gets_clients(service.id, |vip| self.serves(vip))
+    }
+
+    /// Whether this node serves a VIP that is meant to follow the primary of a service: one that tracks
+    /// the service, or else one at which it listens. A wildcard also covers the VIPs of the replicas.
+    fn needs_primary(&self, service: &config::Service) -> bool {
+        let config = &self.snapshot.node.config;
+        let tracked = Tracked::Service(service.id);
+        let tracks = |vip: &&config::Vip| vip.track.iter().any(|track| track.what == tracked);
+        let mut tracking = config.vips.iter().filter(tracks).peekable();
+        if tracking.peek().is_some() {
+            tracking.any(|vip| self.serves(vip))
+        } else {
+            config.vips_of(service.id).any(|vip| self.serves(vip))
+        }
     }
 
     fn why_unusable(&self, configured: &config::Backend, backend: &Backend) -> Unusable {

@@ -212,15 +212,9 @@ impl Prediction<'_> {
         let name = &service.name;
         let backends = &self.backends[&service.id];
         let failures = list("", backends.failures.iter().cloned(), "; ");
-        let mut vips = self
-            .config
-            .vips
-            .iter()
-            .filter(|vip| listens_at(service, vip));
         if backends.has_usable {
-            let gets_clients = vips.clone().next().is_none()
-                || vips.any(|vip| !unfit_groups.contains(vip.elected_as()));
-            let outlook = if gets_clients {
+            let is_fit = |vip: &Vip| !unfit_groups.contains(vip.elected_as());
+            let outlook = if self.config.gets_clients(service.id, is_fit) {
                 Outlook::Serves
             } else {
                 Outlook::Idle
@@ -250,7 +244,7 @@ impl Prediction<'_> {
         };
         let outlook = if !is_served {
             Outlook::Idle
-        } else if vips.any(stays_here) {
+        } else if self.config.vips_of(service.id).any(stays_here) {
             Outlook::Breaks
         } else {
             Outlook::Loses
@@ -414,7 +408,7 @@ impl Prediction<'_> {
         let (_, service) = self.kept_services().find(|(old, new)| {
             let had_clients = client_addresses(old, &old_vip.addresses).next().is_some();
             let has_new_listener = new.listen.iter().any(|at| !old.listen.contains(at));
-            let has_other_vip = self.config.vips.iter().any(|other| listens_at(new, other));
+            let has_other_vip = self.config.vips_of(new.id).next().is_some();
             let is_replaced = old.listen.iter().any(|at| {
                 let mut addresses = vip.ips().map(|ip| SocketAddr::new(ip, at.port()));
                 vip.local_ports.contains(&at.port())
@@ -588,10 +582,6 @@ fn address_conflict(vip: &Vip, used: &UsedAddresses, has_replied: bool) -> Optio
         ),
         "choose an address that is free; to take it over from keepalived, set `vrrp`",
     ))
-}
-
-fn listens_at(service: &Service, vip: &Vip) -> bool {
-    service.listen.iter().any(|at| vip.is_served_at(at.ip()))
 }
 
 fn accepts(service: &Service, address: SocketAddr) -> bool {

@@ -836,25 +836,60 @@ fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_fr
     assert_eq!(pair.kinds(), [""; 0]);
 }
 
+/// Whether a client that times out in the queue of a full backend is still a problem 10 s later.
+fn keeps_reporting_full_backend(replacement: (&str, &str), change: impl FnOnce(&mut Pair)) -> bool {
+    let mut pair = Pair::with(&[
+        ("name = 'web1'", "name = 'web1'\nmax_connections = 2"),
+        ("name = 'web2'", "name = 'web2'\nbackup = true"),
+        replacement,
+    ]);
+    let web1 = backend_id("myweb", "web1");
+    pair.counters.backends.entry(web1).or_default().active = 2;
+    change(&mut pair);
+    pair.relay("web1", 5, 0, 0);
+    let Snapshot { incidents, now, .. } = &mut pair.own;
+    incidents.record_turned_away(service_id("myweb"), *now);
+    pair.relay("web1", 10, 0, 0);
+    pair.kinds().contains(&"service_without_backend")
+}
+
 #[test]
 fn a_full_backend_is_no_problem_of_a_node_whose_clients_have_moved_away() {
+    let drain = |pair: &mut Pair| pair.set_node("ha1", AdminState::Drain);
     for (listen, stays) in [("0.0.0.0:80", false), ("127.0.0.1:80", true)] {
-        let mut pair = Pair::with(&[
-            ("name = 'web1'", "name = 'web1'\nmax_connections = 2"),
-            ("name = 'web2'", "name = 'web2'\nbackup = true"),
-            ("0.0.0.0:80", listen),
-        ]);
-        let web1 = backend_id("myweb", "web1");
-        pair.counters.backends.entry(web1).or_default().active = 2;
-        pair.set_node("ha1", AdminState::Drain);
-        pair.relay("web1", 5, 0, 0);
-        // A client from before the drain times out in the queue.
-        let Snapshot { incidents, now, .. } = &mut pair.own;
-        incidents.record_turned_away(service_id("myweb"), *now);
-        pair.relay("web1", 10, 0, 0);
-        let is_reported = pair.kinds().contains(&"service_without_backend");
+        let is_reported = keeps_reporting_full_backend(("0.0.0.0:80", listen), drain);
         assert_eq!(is_reported, stays, "{listen}");
     }
+}
+
+#[test]
+fn a_full_backend_is_no_problem_of_a_holder_without_a_share() {
+    for is_other_better in [false, true] {
+        let active = ("interface =", "active = 'all'\ninterface =");
+        let is_reported = keeps_reporting_full_backend(active, |pair| {
+            let other = &mut pair.other().vips[0];
+            other.in_ring = true;
+            other.serves = true;
+            other.is_full = !is_other_better;
+            pair.handle(Input::Host(chinthe_core::paths::Host {
+                full_vips: [vip_id("vi_1")].into(),
+                ..Default::default()
+            }));
+        });
+        assert_eq!(is_reported, !is_other_better);
+    }
+}
+
+#[test]
+fn a_full_backend_stays_a_problem_at_a_vip_that_does_not_track_its_service() {
+    let with_tracking_vip = "[[vip]]
+        name = 'elsewhere'
+        address = '192.168.56.70'
+        interface = 'eth2'
+        track = [{ service = 'myweb' }]
+        [[service]]";
+    let replacement = ("[[service]]", with_tracking_vip);
+    assert!(keeps_reporting_full_backend(replacement, |_| {}));
 }
 
 #[test]
