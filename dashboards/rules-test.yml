@@ -183,6 +183,16 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheLimitNear",node="a"}', value: 1 }
+  - name: the connections that the kernel forwards count for no limit
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_proxy_connections_limit{cluster="c",node="a"}', values: 100x15 }
+      - { series: 'chinthe_service_connections_active{cluster="c",node="a",service="s"}', values: 900x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
   - name: a service is near its own limit
     interval: 1m
     input_series:

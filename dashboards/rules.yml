@@ -159,9 +159,11 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-config-differs
           dashboard_url: /d/chinthe-cluster?var-cluster={{ $labels.cluster }}
       - alert: ChintheLimitNear
+        # A service that the kernel forwards has no limit.
         expr: |
           max by (cluster, node) (
-            sum without (service) (chinthe_service_connections_active) / chinthe_proxy_connections_limit > 0.8
+            sum without (service) (chinthe_service_connections_active and chinthe_service_connections_limit)
+              / chinthe_proxy_connections_limit > 0.8
               or process_open_fds{job=~"chinthe(-.+)?"} / process_max_fds > 0.8
           )
         for: 5m

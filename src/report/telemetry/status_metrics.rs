@@ -406,11 +406,6 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
                 "Connections of clients that wait for a usable backend. They are also in `connections_active`.",
             ),
             (
-                "chinthe_service_connections_limit",
-                &service.connections_limit.unwrap_or(shared_limit),
-                "Connections of clients that may be open: the service's own limit, else the limit shared by all services.",
-            ),
-            (
                 "chinthe_service_send_failures_total",
                 &traffic.send_failures,
                 "Datagrams of a UDP service that could not be sent to their client.",
@@ -436,6 +431,14 @@ fn add_service(families: &mut Families<'_>, service: &Service, shared_limit: u64
         &traffic.connection_duration,
         "Duration of connections that had a backend, counted when they end.",
     );
+    if !service.is_forwarded {
+        families.add(
+            "chinthe_service_connections_limit",
+            &[name],
+            service.connections_limit.unwrap_or(shared_limit),
+            "Connections of clients that may be open: the service's own limit, else the limit shared by all services. No series if the kernel forwards them.",
+        );
+    }
     if service.is_relayed {
         families.add("chinthe_service_silent", &[name], service.silent, "Whether all backends that get its clients on this node are silent. Only for proxied TCP.");
         families.add_durations("chinthe_service_first_byte_seconds", &[name], &FIRST_BYTE_BOUNDS, &traffic.first_byte,

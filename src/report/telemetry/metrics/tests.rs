@@ -625,6 +625,15 @@ fn a_service_without_a_limit_shows_that_of_the_proxy() {
 }
 
 #[test]
+fn a_service_that_the_kernel_forwards_has_no_limit() {
+    let mut status = status();
+    status.services[0].is_forwarded = true;
+    let series = scrape(&metrics(), &status).series;
+    assert!(series.contains_key("chinthe_service_connections_active{service=\"myweb\"}"));
+    assert!(!series.contains_key("chinthe_service_connections_limit{service=\"myweb\"}"));
+}
+
+#[test]
 fn a_witness_has_the_role_witness() {
     let mut status = status();
     status.members = vec![Member {
