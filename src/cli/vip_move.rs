@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::output::{print, print_report};
 use chinthe_config::{ErrorReport, Failure};
 use chinthe_report::admin::{self, ServerAddress};
-use chinthe_report::status::{Candidate, Status, Vip};
+use chinthe_report::status::{Candidate, ProblemKind, Status, SubjectKind, Vip};
 
 /// The limit of the wait. A move can wait for the successor's next advertisement, and the longest
 /// interval is 40 s.
@@ -133,7 +133,7 @@ impl Goal {
         };
         let delays = status.vips.iter().filter_map(|vip| match self {
             Self::Drained(node) => {
-                delay_of_drain(vip, node, holder(before, &vip.name) == Some(node))
+                delay_of_drain(status, vip, node, holder(before, &vip.name) == Some(node))
             }
             Self::Ready(node) if !is_witness(node) => delay_of_return(vip, candidate(vip, node)?),
             Self::Moved { vip: name, node } if is_in_group(vip, name) => delay_of_move(vip, node),
@@ -238,16 +238,26 @@ pub(super) fn report_connections(
     }
 }
 
-fn delay_of_drain(vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
+fn delay_of_drain(status: &Status, vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     let name = &vip.name;
     // While the node is a candidate, it has not received the override.
     if vip.holder.as_deref() == Some(node) || candidate(vip, node).is_some_and(|own| own.eligible) {
+        let cause = blocked_messages_to(status, node).unwrap_or_default();
         return Some(Delay {
             is_blocked: false,
-            text: format!("`{node}` has not given up `{name}`"),
+            text: format!("`{node}` has not given up `{name}`{cause}"),
         });
     }
     (was_holder && vip.holder.is_none()).then(|| without_holder(vip))
+}
+
+/// A further line for an error, if the status reports that messages don't reach a node.
+fn blocked_messages_to(status: &Status, node: &str) -> Option<String> {
+    let subject = SubjectKind::Member.named(node);
+    let mut reports = status.reports();
+    let problem = reports
+        .find(|problem| problem.kind == ProblemKind::OneWayTraffic && problem.subject == subject)?;
+    Some(format!("\n  {}", problem.message))
 }
 
 fn delay_of_move(vip: &Vip, node: &str) -> Option<Delay> {
@@ -382,7 +392,7 @@ fn new_holders(before: &Status, status: &Status) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use chinthe_report::status::Explanation;
+    use chinthe_report::status::{Explanation, Problem};
 
     /// One word for each VIP, with one letter for `ha1` and one for `ha2`, which has the lower
     /// priority: `H` holds, `c` is a candidate, `t` takes over in a moment, `-` can't hold the VIP.
@@ -411,6 +421,20 @@ mod tests {
         Status {
             vips: (1..).zip(vips.split(' ')).map(vip).collect(),
             ..Status::default()
+        }
+    }
+
+    #[test]
+    fn a_drain_that_does_not_arrive_names_the_blocked_port_of_its_node() {
+        let problem = Problem::OneWayTraffic {
+            member: "ha1".into(),
+            sender: Some("ha2".into()),
+        };
+        let mut status = status("Hc");
+        status.problems.push(problem.describe("ha2"));
+        for (node, names_port) in [("ha1", true), ("ha2", false)] {
+            let delay = Goal::Drained(node.into()).delay(&status, &status);
+            assert_eq!(delay.unwrap().text.contains("7780/udp"), names_port);
         }
     }
 
