@@ -250,7 +250,6 @@ impl Proxy {
                 .filter_map(|(endpoint, streak)| Some((endpoint, streak.get()?)))
                 .collect();
         }
-        sum.proxied = sum.services.values().map(|service| service.active).sum();
         self.forwarded
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

@@ -102,7 +102,7 @@ impl Search<'_> {
                 found.push(Problem::MemberMissing { peer });
             }
         }
-        if is_near_limit(self.counters.proxied, self.counters.connections_limit) {
+        if is_near_limit(self.counters.proxied(), self.counters.connections_limit) {
             found.push(Problem::LimitNear { service: None });
         }
         if !snapshot.is_ready() {

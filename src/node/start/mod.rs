@@ -228,7 +228,7 @@ fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     proxy.close_listeners();
     old_daemons.close_udp_listeners();
     let deadline = clock::now() + DRAIN_TIMEOUT;
-    while clock::now() < deadline && proxy.counters().proxied + old_daemons.connections() > 0 {
+    while clock::now() < deadline && proxy.counters().proxied() + old_daemons.connections() > 0 {
         old_daemons.update(clock::now());
         std::thread::park_timeout(DRAIN_POLL);
     }

@@ -194,7 +194,7 @@ impl Replaced {
         let mut needed_at_first = Some((background, self.guard.take()));
         loop {
             // Counted before the report, so that the last report has all bytes.
-            let is_idle = proxy.counters().proxied == 0;
+            let is_idle = proxy.counters().proxied() == 0;
             self.report_traffic(&plan, proxy.counters());
             let now = clock::now();
             for service in self

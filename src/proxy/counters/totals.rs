@@ -30,8 +30,6 @@ pub struct Counters {
     pub workers: u64,
     /// How many connections may be open at once, over all workers.
     pub connections_limit: u64,
-    /// How many of them are open. Those that the kernel forwards don't count.
-    pub proxied: u64,
     /// How often a worker stopped accepting clients because a connection limit was reached or file
     /// descriptors ran out. Clients then wait in the kernel's queue.
     pub accept_pauses: u64,
@@ -40,6 +38,13 @@ pub struct Counters {
     /// Connections that the proxy closed because it stopped or because their VIP moved to another
     /// node.
     pub cut: u64,
+}
+
+impl Counters {
+    /// The open connections and UDP sessions of this proxy, without those of the kernel and of old daemons.
+    pub fn proxied(&self) -> u64 {
+        self.loads.values().map(|load| load.active).sum()
+    }
 }
 
 /// How busy one service is in this proxy. It is cheaper to read than [`ServiceCounters`].
