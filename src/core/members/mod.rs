@@ -739,15 +739,9 @@ impl Member {
         gap > self.advertisement.interval * RESPONSIVE_INTERVALS
     }
 
-    /// Whether the member reports that only the beacons of `other` reach it.
-    pub fn lacks_unicast_from(&self, other: MemberId) -> bool {
-        let senders = &self.advertisement.extension.only_multicast_from;
-        senders.contains(&other)
-    }
-
     /// Whether neither the member nor this node, `me`, receives only the beacons of the other one.
     pub(crate) fn has_unicast_with(&self, me: MemberId) -> bool {
-        !self.lacks_unicast() && !self.lacks_unicast_from(me)
+        !self.lacks_unicast() && !self.advertisement.lacks_unicast_from(me)
     }
 
     /// Whether the member had recently received a unicast advertisement from `other` when it sent
@@ -755,7 +749,7 @@ impl Member {
     fn has_recently_seen(&self, id: MemberId, other: &Self) -> bool {
         let recent = suspect_after(other.advertisement.interval);
         let is_recent = age_of(&self.advertisement, id).is_some_and(|age| age < recent);
-        is_recent && !self.lacks_unicast_from(id)
+        is_recent && !self.advertisement.lacks_unicast_from(id)
     }
 
     /// When the member becomes suspect if it stays silent.

@@ -197,6 +197,11 @@ pub enum ListenerState {
 }
 
 impl Advertisement {
+    /// Whether only the beacons of `other` reach the sender. Votes and gossip need unicast.
+    pub fn lacks_unicast_from(&self, other: MemberId) -> bool {
+        self.extension.only_multicast_from.contains(&other)
+    }
+
     /// Whether any VIP is in this state on the sender.
     pub(crate) fn has_vip_in(&self, state: VipState) -> bool {
         self.vips.iter().any(|vip| vip.state == state)

@@ -91,7 +91,8 @@ impl<'a> NodeOrder<'a> {
         let receives = |to: &MemberId, from: &MemberId| {
             let limit = nodes[from].interval * BLOCKED_INTERVALS;
             let mut last_seen = nodes[to].last_seen.iter();
-            to == from || last_seen.any(|seen| seen.member == *from && seen.age < limit)
+            let is_recent = last_seen.any(|seen| seen.member == *from && seen.age < limit);
+            to == from || is_recent && !nodes[to].lacks_unicast_from(*from)
         };
         let mut voters = BTreeMap::new();
         for (id, _) in nodes
@@ -361,8 +362,9 @@ mod tests {
             without_holder(|nodes| nodes[LAST].can_vote = false),
             without_holder(|nodes| nodes[NEXT].last_seen.clear()),
             without_holder(|nodes| nodes[LAST].last_seen[NEXT].age = Duration::from_secs(60)),
+            without_holder(|nodes| nodes[LAST].extension.only_multicast_from = vec![MemberId(2)]),
         ];
-        assert_eq!(results, [Err(Shortage::NoMajority); 4]);
+        assert_eq!(results, [Err(Shortage::NoMajority); 5]);
     }
 
     #[test]

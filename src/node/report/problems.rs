@@ -193,7 +193,9 @@ impl Search<'_> {
                     let last_receipt = other.last_receipt_from(member_id(&node.identity.name));
                     let is_deaf =
                         last_receipt.is_none_or(|at| other.advertised_at().since(at) > limit);
-                    let misses_unicast = other.lacks_unicast_from(member_id(own_name));
+                    let misses_unicast = other
+                        .advertisement()
+                        .lacks_unicast_from(member_id(own_name));
                     let ahead = milliseconds_ahead(other, wall_clock(), *now);
                     let found = &mut self.found;
                     if let Some(&configured) = configured {
