@@ -8,7 +8,7 @@ use chinthe_lab::Machine;
 use super::cluster::Planned;
 use super::files::POOL_NAME;
 use super::observation::{Finding, Observation, Problem};
-use super::plan::{FIRST_HOLDER, Fault, Plan, Setup};
+use super::plan::{FIRST_HOLDER, Fault, Limit, Plan, Setup};
 use super::violation::{Violation, Violations};
 use crate::support::alerting::Alert;
 use crate::support::cluster::Cluster;
@@ -116,8 +116,8 @@ fn names_only_intact_machines(cluster: &Cluster<Planned>, text: &str) -> bool {
 
 fn names_intact_backend(cluster: &Cluster<Planned>, text: &str) -> bool {
     let plan = &cluster.plan;
-    // A node without a route to the backends reports them as down.
-    if plan.has(&[Fault::BackendsUnreachable]) {
+    // A node without a route to the backends reports them as down, and one at their limits as full.
+    if plan.has(&[Fault::BackendsUnreachable]) || plan.reached_limit == Some(Limit::Backends) {
         return false;
     }
     let is_intact_backend =

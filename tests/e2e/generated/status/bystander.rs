@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use super::files::{ADVERTISEMENT_INTERVAL, BACKEND_PORT, FALL, check_options};
 use super::observation::Observation;
-use super::plan::{Check, Families, Fault, Plan};
+use super::plan::{Check, Families, Fault, Limit, Plan};
 use super::violation::{Violation, Violations};
 use super::wire::is_served;
 
@@ -56,6 +56,10 @@ backend = [{{ name = '{BACKEND}', address = '192.168.56.1{BACKEND_NUMBER}:{BACKE
 
 /// `moves` counts the takeovers of the second VIP since the fault began.
 pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut Violations) {
+    // All services of a node share its limit.
+    if plan.reached_limit == Some(Limit::Node) {
+        return check_holder(moves, found);
+    }
     let loses_nodes = !plan.is_on_backends()
         && plan.fault.is_some_and(|(fault, _)| {
             fault.ends_daemon() || matches!(fault, Fault::Drained | Fault::ClusterPortClosed)
@@ -63,8 +67,8 @@ pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut V
     let loses_majority =
         loses_nodes && plan.has_majority && 2 * plan.faulty.len() >= plan.nodes.len();
     let loses_holder = loses_majority || loses_nodes && plan.is_faulty(plan.second_holder);
-    if !loses_holder && moves > 0 {
-        found.insert(Violation::BystanderMoves, format!("{moves} moves"));
+    if !loses_holder {
+        check_holder(moves, found);
     }
     let has_no_node = loses_majority || loses_nodes && plan.faulty.len() == plan.nodes.len();
     if !has_no_node && !is_served(&seen.second_clients) {
@@ -102,5 +106,11 @@ pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut V
         if names.iter().any(|name| report.contains(name)) {
             found.insert(Violation::BystanderBlamed, report);
         }
+    }
+}
+
+fn check_holder(moves: usize, found: &mut Violations) {
+    if moves > 0 {
+        found.insert(Violation::BystanderMoves, format!("{moves} moves"));
     }
 }

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use chinthe_lab::{ConfigSource, Lab, Node, Sandbox, holds_within};
 
 use super::bystander;
-use super::files::{self, BACKEND_PORT, MAX_CONNECTIONS, PROCESS_NAME};
+use super::files::{self, BACKEND_PORT, PROCESS_NAME};
 use super::plan::{CHECKED_PORT, Check, Families, Fault, Plan, Setup};
 use super::server::{Server, State};
 use super::wire::connect;
@@ -176,7 +176,7 @@ impl Cluster<Planned> {
                     Families::Ipv6 => (machine.ipv6(), CHECKED_PORT).into(),
                     _ => (machine.address(), CHECKED_PORT).into(),
                 };
-                for _ in 0..MAX_CONNECTIONS {
+                for _ in 0..files::connections_for_limit(&self.plan) {
                     self.parts
                         .idle_clients
                         .push(connect(self.lab.machine("client")?, address)?);

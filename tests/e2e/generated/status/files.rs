@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use super::bystander;
-use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Plan, Setup};
+use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Limit, Plan, Setup};
 use super::server::HEALTH_PATH;
 
 pub(super) const VIP_NAME: &str = "vi_1";
@@ -15,8 +15,10 @@ pub(super) const PROCESS_NAME: &str = "myappd";
 /// The name of the backend that has the addresses of all servers.
 pub(super) const POOL_NAME: &str = "mypool";
 pub(super) const BACKEND_PORT: u16 = 8000;
-/// The `max_connections` of the proxy's service. Clients that time out don't reach it.
-pub(super) const MAX_CONNECTIONS: usize = 200;
+/// The `max_connections` of the proxy's service, or of the node. Clients that time out don't reach it.
+const MAX_CONNECTIONS: usize = 200;
+/// The `max_connections` of each backend. The test's open connections and its new clients don't reach it.
+const BACKEND_CONNECTIONS: usize = 20;
 /// The usual `fall` of a check.
 pub(super) const FALL: u32 = 2;
 
@@ -134,16 +136,19 @@ fn service(plan: &Plan) -> Vec<String> {
     let mut lines = vec![
         // The clients of a full proxy fill this backlog within seconds.
         "[proxy]\nworkers = 1\nbacklog = 32".into(),
-        format!("[[service]]\nname = '{PROGRAM_NAME}'"),
-        format!("listen = {}", array(listeners(plan))),
     ];
+    if plan.reached_limit == Some(Limit::Node) {
+        lines.push(format!("max_connections = {MAX_CONNECTIONS}"));
+    }
+    lines.push(format!("[[service]]\nname = '{PROGRAM_NAME}'"));
+    lines.push(format!("listen = {}", array(listeners(plan))));
     if plan.setup == Setup::Kernel {
         lines.push("forward = 'kernel'".into());
     } else if plan.is_udp() {
         lines.push("protocol = 'udp'".into());
     } else {
-        // Clients that wait for a verdict would reach the limit, and that would be a second fault.
-        if !plan.lacks_verdict {
+        // Clients that wait for a verdict or a backend would reach the limit, and that would be a second fault.
+        if !plan.lacks_verdict && matches!(plan.reached_limit, None | Some(Limit::Service)) {
             lines.push(format!("max_connections = {MAX_CONNECTIONS}"));
         }
         lines.push("timeout = { client = '10m', server = '10m' }".into());
@@ -157,7 +162,12 @@ fn service(plan: &Plan) -> Vec<String> {
         lines.push(format!("path = '{HEALTH_PATH}'"));
     }
     let backend = |name: &str, address: String| {
-        format!("[[service.backend]]\nname = '{name}'\naddress = '{address}'")
+        let table = format!("[[service.backend]]\nname = '{name}'\naddress = '{address}'");
+        if plan.reached_limit == Some(Limit::Backends) {
+            format!("{table}\nmax_connections = {BACKEND_CONNECTIONS}")
+        } else {
+            table
+        }
     };
     if plan.has_backend_name {
         lines.push(backend(POOL_NAME, format!("pool.test:{BACKEND_PORT}")));
@@ -173,6 +183,15 @@ fn service(plan: &Plan) -> Vec<String> {
         }
     }
     lines
+}
+
+/// How many idle clients of a node surely reach the plan's limit.
+pub(super) fn connections_for_limit(plan: &Plan) -> usize {
+    if plan.reached_limit == Some(Limit::Backends) {
+        BACKEND_CONNECTIONS * servers(plan).len()
+    } else {
+        MAX_CONNECTIONS
+    }
 }
 
 pub(super) fn check_options(check: Check, fall: u32) -> String {

@@ -6,7 +6,8 @@
 //! 1. If all clients of a port fail, the first line of the status names it, and a critical rule is
 //!    true.
 //! 2. If all clients are served, no critical rule is true, except for two holders. Without a fault no
-//!    rule is true, `status` exits with 0, and `doctor` has no error.
+//!    rule is true, `status` exits with 0, and `doctor` has no error. A drain that ends an outage
+//!    ends its critical alerts.
 //! 3. Each lasting fault is a problem or a note, like the cause of each true rule. While `status`
 //!    exits with 3, a rule is true.
 //! 4. No problem, alert or finding of `doctor` blames an intact node, firewall or backend.
@@ -14,7 +15,8 @@
 //! 6. If `drain --node` succeeds, no new client fails when that node is switched off.
 //! 7. A fault that all nodes share, and a full program, leave the VIP on its holder, unless a tracked
 //!    check fails, or all ports are closed: then each node is tried once in 30 s at most.
-//!    No connection hangs unless its own server does.
+//!    A fault of one node that has a spare moves each VIP once at most.
+//!    No connection hangs unless its own server does, and none ends whose node and server are intact.
 //! 8. After the repair, `status` returns to 0 by itself.
 //! 9. A fault of one node costs no client, unless the other nodes can't replace that node.
 //!    Clients on intact nodes are served like the others.
@@ -55,7 +57,7 @@ use crate::support::program::Program;
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
-    fixed_seeds: &[138, 175, 273, 281, 367, 413, 418, 1160, 1379],
+    fixed_seeds: &[138, 175, 261, 273, 281, 367, 413, 418, 1160, 1379, 1743],
     body: the_reports_agree_with_the_wire,
 };
 
@@ -242,6 +244,7 @@ fn observe(
     properties::check_holder(plan, &seen, moves, baseline.taken_at.elapsed(), &mut found);
     let second_moves = cluster.count_takeovers(bystander::VIP_NAME) - baseline.second_takeovers;
     bystander::check(plan, &seen, second_moves, &mut found);
+    properties::check_flapping(plan, moves.max(second_moves), &mut found);
     properties::check_connections(plan, &seen, &mut found);
     properties::check_failover(plan, &seen, &mut found);
     println!("this observation has: {:?}", found.keys());

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
+use std::io;
 use std::net::SocketAddr;
 use std::thread;
 use std::time::Instant;
 
-use chinthe_lab::{Node, Tally};
+use chinthe_lab::{Lab, Node, Tally};
 use serde::Deserialize;
 
 use super::cluster::Planned;
 use super::plan::Fault;
-use super::wire::{Results, Wire, find_holders};
+use super::wire::{Fate, Results, Route, Wire, find_holders};
 use crate::support::alerting::{Alert, lasting_alerts, scrape};
 use crate::support::cluster::Cluster;
 use crate::support::problems::reports;
@@ -49,8 +50,8 @@ pub(super) struct Observation {
     /// The clients of the second VIP.
     pub(super) second_clients: Tally,
     pub(super) clients_on_nodes: BTreeMap<(&'static str, SocketAddr), Tally>,
-    /// The servers of the open connections that hang.
-    pub(super) hanging: Vec<String>,
+    /// The connections that were open before the fault.
+    pub(super) connections: Vec<(Route, Fate)>,
     pub(super) holders: BTreeSet<String>,
     /// The status of each node that runs.
     pub(super) statuses: BTreeMap<&'static str, Status>,
@@ -109,7 +110,7 @@ impl Observation {
         for name in cluster.plan.running_nodes() {
             statuses.insert(name, Status::of(lab.node(name)?)?);
         }
-        let metrics = lab.nodes().iter().flat_map(scrape).collect();
+        let alerts = find_alerts(lab)?;
         let observation = Self {
             clients,
             second_clients: wire.second.tally(since),
@@ -121,17 +122,15 @@ impl Observation {
             holders,
             statuses,
             findings: run_doctors(cluster)?,
-            hanging: wire.hanging_connections(),
-            alerts: lasting_alerts(metrics, &lab.logs().with_file_name("alerts.yml"))?,
+            connections: wire.test_connections(),
+            alerts,
         };
         observation.print();
         Ok(observation)
     }
 
     pub(super) fn critical_alerts(&self) -> impl Iterator<Item = &Alert> {
-        self.alerts
-            .iter()
-            .filter(|alert| alert["severity"] == "critical")
+        self.alerts.iter().filter(|alert| is_critical(alert))
     }
 
     fn print(&self) {
@@ -141,10 +140,12 @@ impl Observation {
                 tally.answers, tally.failures
             );
         }
-        println!(
-            "holders: {:?}; connections hang at: {:?}",
-            self.holders, self.hanging
-        );
+        println!("holders: {:?}", self.holders);
+        for (route, fate) in &self.connections {
+            if *fate != Fate::Continues {
+                println!("connection: {route:?} {fate:?}");
+            }
+        }
         for alert in &self.alerts {
             println!("alert: {alert:?}");
         }
@@ -155,6 +156,16 @@ impl Observation {
             println!("status of {name}: {}", status.text);
         }
     }
+}
+
+/// The rules that are true with the present metrics of all nodes.
+pub(super) fn find_alerts(lab: &Lab) -> io::Result<BTreeSet<Alert>> {
+    let metrics = lab.nodes().iter().flat_map(scrape).collect();
+    lasting_alerts(metrics, &lab.logs().with_file_name("alerts.yml"))
+}
+
+pub(super) fn is_critical(alert: &Alert) -> bool {
+    alert["severity"] == "critical"
 }
 
 /// Runs `doctor` on all nodes that have power.

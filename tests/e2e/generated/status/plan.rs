@@ -75,6 +75,15 @@ pub(super) enum Check {
     Process,
 }
 
+/// The `max_connections` that the clients of a full proxy have reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Limit {
+    Service,
+    Node,
+    /// That of each backend. A node counts only its own connections.
+    Backends,
+}
+
 /// What is wrong in a valid file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mistake {
@@ -115,6 +124,8 @@ pub(super) struct Plan {
     pub(super) lacks_verdict: bool,
     /// A backend with [`Fault::ProgramFails`] still serves its clients, as before a planned stop.
     pub(super) fails_only_check: bool,
+    /// The limit that the faulty nodes reach, if the fault is a full proxy.
+    pub(super) reached_limit: Option<Limit>,
     pub(super) check: Check,
     /// The weight with which the VIP tracks the service or the check.
     pub(super) track_weight: Option<i16>,
@@ -284,6 +295,7 @@ impl Plan {
             has_backups: false,
             lacks_verdict: false,
             fails_only_check: false,
+            reached_limit: None,
             check: if setup == Primary || random.coin() {
                 Check::Http
             } else {
@@ -327,6 +339,9 @@ impl Plan {
             && plan.fails_check()
             && random.coin();
         plan.drains_after_repair = random.per_mille(300);
+        if setup == Proxy && plan.has(&[Fault::ProgramIsFull]) && is_on_nodes {
+            plan.reached_limit = Some(random.pick(&[Limit::Service, Limit::Node, Limit::Backends]));
+        }
         plan
     }
 
@@ -403,6 +418,14 @@ impl Plan {
 
     pub(super) fn survives_loss_of_a_node(&self) -> bool {
         !self.has_majority || self.nodes.len() > 2
+    }
+
+    /// Whether the fault leaves too few voters for a majority.
+    pub(super) fn loses_majority(&self) -> bool {
+        let loses_votes = self.fault.is_some_and(|(fault, _)| fault.ends_daemon())
+            || self.has(&[Fault::ClusterPortClosed]);
+        let lacks_voters = 2 * self.faulty.len() >= self.nodes.len();
+        self.has_majority && loses_votes && lacks_voters && !self.is_on_backends()
     }
 
     pub(super) fn is_udp(&self) -> bool {
@@ -485,6 +508,11 @@ impl Plan {
             && self.has(&[Fault::ProgramStops, Fault::PortClosed]);
         let needs_check = is_hidden || hangs_unseen || closes_unknown_port || has_errors;
         // A TCP proxy can't tell whether the clients get errors, too, or only the check does.
-        needs_check && !self.fails_check() || has_errors && self.lacks_verdict
+        let is_undecided = has_errors && self.lacks_verdict;
+        // No client of such a standby waits for a backend.
+        let is_full_unnoticed = self.reached_limit == Some(Limit::Backends)
+            && self.is_at(&[Place::Standby])
+            && !self.is_active_all;
+        needs_check && !self.fails_check() || is_undecided || is_full_unnoticed
     }
 }

@@ -8,7 +8,7 @@ use super::files::{PROGRAM_NAME, VIP_NAME};
 use super::observation::{Observation, Problem};
 use super::plan::{FIRST_HOLDER, Fault, Place, Plan, Setup};
 use super::violation::{Violation, Violations};
-use super::wire::is_served;
+use super::wire::{Fate, is_served};
 
 /// The alerts about Prometheus' own scrapes. Counts of past events fire nothing here, because the
 /// metrics are constant.
@@ -153,6 +153,13 @@ pub(super) fn check_holder(
     }
 }
 
+/// A part of property 7. `moves` counts the takeovers of the VIP that has had the most.
+pub(super) fn check_flapping(plan: &Plan, moves: usize, found: &mut Violations) {
+    if has_spare_for_fault(plan) && moves > 1 {
+        found.insert(Violation::VipFlaps, format!("{moves} moves"));
+    }
+}
+
 fn must_keep_holder(plan: &Plan) -> bool {
     // A tracked service is healthy while it has one backend.
     let fails_tracked_check =
@@ -179,12 +186,14 @@ pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Vio
         plan.has(&[Fault::ProgramHangs]) || plan.has(&[Fault::PoweredOff]) && plan.is_on_backends();
     // Without a route the server is as silent as a dead one.
     let lacks_route = plan.has(&[Fault::BackendsUnreachable]);
-    for server in &seen.hanging {
-        if !(lacks_route || has_silent_server && plan.is_faulty(server)) {
-            found.insert(
-                Violation::OpenConnectionHangs,
-                format!("its server is {server}"),
-            );
+    for (route, fate) in &seen.connections {
+        let may_hang = lacks_route || has_silent_server && plan.is_faulty(&route.server);
+        if *fate == Fate::Hangs && !may_hang {
+            found.insert(Violation::OpenConnectionHangs, format!("{route:?}"));
+        }
+        let is_intact = !plan.is_faulty(&route.node) && !plan.is_faulty(&route.server);
+        if *fate == Fate::Ended && is_intact && !may_take_vip_from_intact_node(plan) {
+            found.insert(Violation::IntactConnectionEnds, format!("{route:?}"));
         }
     }
     // UDP has no reset, and the clients of a primary wait for its verdict.
@@ -200,6 +209,11 @@ pub(super) fn check_connections(plan: &Plan, seen: &Observation, found: &mut Vio
             );
         }
     }
+}
+
+/// Whether the fault of other machines can leave an intact node unable to hold the VIP.
+fn may_take_vip_from_intact_node(plan: &Plan) -> bool {
+    plan.loses_majority() || plan.is_at(&[Place::AllBackends])
 }
 
 /// Property 9.
@@ -223,9 +237,7 @@ fn has_spare_for_fault(plan: &Plan) -> bool {
         return false;
     };
     let loses_primary = plan.setup == Setup::Primary && plan.is_faulty(FIRST_HOLDER);
-    let loses_vote = fault.ends_daemon() || fault == Fault::ClusterPortClosed;
-    let loses_majority = loses_vote && !plan.survives_loss_of_a_node();
     // A full node is not broken, and keeps its VIP.
     let is_full = fault == Fault::ProgramIsFull;
-    !(loses_primary || loses_majority || is_full || plan.may_go_unreported())
+    !(loses_primary || plan.loses_majority() || is_full || plan.may_go_unreported())
 }

@@ -10,6 +10,7 @@ pub(super) enum Violation {
     OutageNotInFirstLine,
     OutageNotCritical,
     CriticalWithoutOutage,
+    CriticalAfterDrain,
     AlertWithoutFault,
     ErrorWithoutFault,
     FaultNotInStatus,
@@ -23,9 +24,11 @@ pub(super) enum Violation {
     NoSpare,
     UnsafeDrain,
     VipMoves,
+    VipFlaps,
     VipWithoutHolder,
     OpenConnectionHangs,
     NewConnectionHangs,
+    IntactConnectionEnds,
     NoRecovery,
     NoFailover,
     ClientOnNodeFails,
@@ -43,7 +46,10 @@ impl Violation {
     pub(super) fn property(self) -> u8 {
         match self {
             Self::OutageNotInFirstLine | Self::OutageNotCritical => 1,
-            Self::CriticalWithoutOutage | Self::AlertWithoutFault | Self::ErrorWithoutFault => 2,
+            Self::CriticalWithoutOutage
+            | Self::CriticalAfterDrain
+            | Self::AlertWithoutFault
+            | Self::ErrorWithoutFault => 2,
             Self::FaultNotInStatus | Self::AlertNotInStatus | Self::ProblemWithoutAlert => 3,
             Self::StatusBlamesMachine
             | Self::StatusBlamesFirewall
@@ -53,9 +59,11 @@ impl Violation {
             Self::NoSpare => 5,
             Self::UnsafeDrain => 6,
             Self::VipMoves
+            | Self::VipFlaps
             | Self::VipWithoutHolder
             | Self::OpenConnectionHangs
-            | Self::NewConnectionHangs => 7,
+            | Self::NewConnectionHangs
+            | Self::IntactConnectionEnds => 7,
             Self::NoRecovery => 8,
             Self::NoFailover | Self::ClientOnNodeFails => 9,
             Self::BystanderMoves | Self::BystanderFails | Self::BystanderBlamed => 10,

@@ -15,10 +15,11 @@ use chinthe_wire::any_address;
 use tokio::net::UdpSocket;
 
 use super::bystander;
-use super::plan::Plan;
+use super::plan::{FIRST_HOLDER, Plan};
 use super::server::PING;
 use crate::support::cluster::WAIT_TIMEOUT;
 use crate::support::host;
+use crate::support::program::Program;
 
 /// The time after which a client gives up. It is enough to repeat a lost SYN once.
 pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,14 +37,30 @@ const OPEN_CONNECTIONS: usize = 12;
 /// The results of new clients, by destination.
 pub(super) type Results = BTreeMap<SocketAddr, Tally>;
 
+/// The machines that an open connection depends on.
+#[derive(Debug, Clone)]
+pub(super) struct Route {
+    /// The node that has its socket, or that forwards it.
+    pub(super) node: String,
+    pub(super) server: String,
+}
+
+/// What a request on an open connection gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Continues,
+    /// A reset, or the end of the stream.
+    Ended,
+    Hangs,
+}
+
 pub(super) struct Wire {
     started: Instant,
     clients: BTreeMap<SocketAddr, Client>,
     /// The client of the second VIP.
     pub(super) second: Client,
     pub(super) on_nodes: BTreeMap<(&'static str, SocketAddr), Client>,
-    /// Each open connection with the name of its server.
-    connections: Vec<(TcpStream, String)>,
+    connections: Vec<(TcpStream, Route)>,
 }
 
 impl Wire {
@@ -90,23 +107,28 @@ impl Wire {
         for destination in self.clients.keys().cycle().take(OPEN_CONNECTIONS) {
             let stream = connect(lab.machine("client")?, *destination)?;
             let server = ping(&stream)?;
-            self.connections.push((stream, server));
+            let node = find_node(lab, &stream)?;
+            self.connections.push((stream, Route { node, server }));
         }
         Ok(())
     }
 
-    /// Sends a request on each open connection. Returns the servers of those that hang.
-    pub(super) fn hanging_connections(&self) -> Vec<String> {
-        let hangs = |stream| ping(stream).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+    /// Sends a request on each open connection.
+    pub(super) fn test_connections(&self) -> Vec<(Route, Fate)> {
+        let test = |stream| match ping(stream) {
+            Ok(reply) if !reply.is_empty() => Fate::Continues,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => Fate::Hangs,
+            Ok(_) | Err(_) => Fate::Ended,
+        };
         thread::scope(|scope| {
             let requests: Vec<_> = self
                 .connections
                 .iter()
-                .map(|(stream, server)| scope.spawn(move || hangs(stream).then(|| server.clone())))
+                .map(|(stream, route)| scope.spawn(move || (route.clone(), test(stream))))
                 .collect();
             requests
                 .into_iter()
-                .filter_map(|request| request.join().expect("a request doesn't panic"))
+                .map(|request| request.join().expect("a request doesn't panic"))
                 .collect()
         })
     }
@@ -190,6 +212,25 @@ pub(super) fn is_served(tally: &Tally) -> bool {
 pub(super) fn connect(from: &Machine, to: SocketAddr) -> io::Result<TcpStream> {
     from.namespace()
         .within(|| TcpStream::connect_timeout(&to, WAIT_TIMEOUT))
+}
+
+/// The node whose kernel has the other end of a connection. A forwarded one has no socket there, and
+/// belongs to the holder.
+fn find_node(lab: &Lab, stream: &TcpStream) -> Result<String, Box<dyn Error>> {
+    let client = stream.local_addr()?.to_string();
+    for node in lab.nodes() {
+        let mut ss = node.machine().command("ss");
+        let sockets = ss.args(["-Htn", "state", "established"]).succeed()?;
+        // A socket for both IP versions shows an IPv4 client as `[::ffff:192.0.2.1]:80`.
+        let sockets = sockets.replace("[::ffff:", "").replace(']', "");
+        if sockets
+            .split_whitespace()
+            .any(|end| end == client.replace(']', ""))
+        {
+            return Ok(node.name().into());
+        }
+    }
+    Ok(FIRST_HOLDER.into())
 }
 
 /// Returns the reply, which is empty after the end of the connection.
