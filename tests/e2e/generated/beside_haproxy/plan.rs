@@ -266,12 +266,19 @@ impl Plan {
 
     /// The host of each server that is in service and no backup, before the event.
     pub(super) fn regular_hosts_before(&self) -> Vec<Host> {
-        regular_hosts(&self.servers, self.event.brings_server_back())
+        let servers = regular_servers(&self.servers, self.event.brings_server_back());
+        servers.iter().map(|server| server.host).collect()
     }
 
     /// The host of each server that is in service and no backup, after the event.
     pub(super) fn regular_hosts_after(&self) -> Vec<Host> {
-        regular_hosts(&self.servers_after(), self.event.takes_server_out())
+        let servers = self.regular_servers_after();
+        servers.iter().map(|server| server.host).collect()
+    }
+
+    /// The servers that are in service and no backups, after the event.
+    pub(super) fn regular_servers_after(&self) -> Vec<Server> {
+        regular_servers(&self.servers_after(), self.event.takes_server_out())
     }
 
     /// Whether a server is in its slow start after the event.
@@ -281,12 +288,12 @@ impl Plan {
     }
 }
 
-fn regular_hosts(servers: &[Server], is_affected_out: bool) -> Vec<Host> {
+fn regular_servers(servers: &[Server], is_affected_out: bool) -> Vec<Server> {
     servers
         .iter()
         .filter(|server| !server.is_backup && !server.lacks_role && server.weight > 0)
         .filter(|server| !is_affected_out || server.id != AFFECTED)
-        .map(|server| server.host)
+        .copied()
         .collect()
 }
 

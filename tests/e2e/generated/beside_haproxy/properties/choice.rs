@@ -1,7 +1,7 @@
 //! Which server the clients get.
 
 use super::super::backends;
-use super::super::plan::{Balance, Naming};
+use super::super::plan::{Balance, Event, Naming, Server};
 use super::super::record::{Both, Phase, Visit};
 use super::Sample;
 
@@ -90,6 +90,31 @@ pub(super) fn compare_shares(sample: &Sample<'_>) -> Option<String> {
         let tolerated = 3.0 + deviation * if is_random { 2.5 } else { 1.5 };
         let difference = count.haproxy.abs_diff(count.chinthe) as f64;
         (difference > tolerated).then(|| format!("host{host} gets of {clients} clients: {count}"))
+    })
+}
+
+/// Judges the last survey without haproxy, whose shares can differ after a server has been full.
+pub(super) fn compare_with_weights(sample: &Sample<'_>) -> Option<String> {
+    let plan = sample.plan;
+    let needs_no_verdict = matches!(plan.event, Event::Nothing | Event::Drain | Event::Reload(_));
+    let has_known_weights = plan.balance == Balance::RoundRobin
+        && matches!(plan.naming, Naming::Address(_))
+        && (needs_no_verdict || plan.gets_verdict())
+        && !plan.has_slow_start();
+    if sample.phase != Phase::LastSurvey || !has_known_weights {
+        return None;
+    }
+    let servers = plan.regular_servers_after();
+    let total: f64 = servers.iter().map(|server| f64::from(server.weight)).sum();
+    let clients = sample.visits.chinthe.len() as f64;
+    servers.iter().find_map(|Server { host, .. }| {
+        let on_host = servers.iter().filter(|server| server.host == *host);
+        let weight: f64 = on_host.map(|server| f64::from(server.weight)).sum();
+        let expected = clients * weight / total;
+        let count = sample.count(|visit| visit.host() == Some(*host)).chinthe;
+        // The survey begins and ends somewhere in a round.
+        let is_wrong = (count as f64 - expected).abs() > 3.0;
+        is_wrong.then(|| format!("host{host} gets {count} clients instead of {expected:.0}"))
     })
 }
 

@@ -23,6 +23,8 @@ pub(super) enum Property {
     SameOnAllPorts,
     /// The servers get the same shares of the clients.
     Shares,
+    /// In the end, round robin gives each server the share of its weight, whatever haproxy does.
+    Weights,
     /// A backup, or a server out of service, gets clients only if haproxy's does.
     Backup,
     /// Servers are reached by the address family that the file asks for.
@@ -42,13 +44,14 @@ pub(super) enum Property {
 /// Returns what each side did, if the property doesn't hold.
 type Comparison = fn(&Sample<'_>) -> Option<String>;
 
-const COMPARISONS: [(Property, Comparison); 14] = [
+const COMPARISONS: [(Property, Comparison); 15] = [
     (Property::Served, waiting::compare_failures),
     (Property::Delay, waiting::compare_delays),
     (Property::Order, waiting::compare_order),
     (Property::KeepsServer, choice::compare_at_one_port),
     (Property::SameOnAllPorts, choice::compare_across_ports),
     (Property::Shares, choice::compare_shares),
+    (Property::Weights, choice::compare_with_weights),
     (Property::Backup, choice::compare_backups),
     (Property::Family, choice::compare_families),
     (Property::Closed, connections::compare_fates),
