@@ -1,6 +1,6 @@
 //! The handle by which the daemon starts, changes, observes and stops the workers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ use crate::udp::session;
 use crate::worker::Worker;
 use crate::worker::inbox::{WorkerInbox, is_closed};
 use chinthe_config as config;
-use chinthe_core::{Pools, ServiceId, Time};
+use chinthe_core::{EndpointId, Pool, PoolTarget, Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]
@@ -269,6 +269,17 @@ impl Proxy {
             load.is_node_full = active >= self.max_connections as u64;
         }
         sums
+    }
+
+    /// The endpoints of a pool that have as many connections as their `max_connections` allows.
+    pub fn full_endpoints(&self, pool: &Pool) -> BTreeSet<EndpointId> {
+        let table = self.service_table();
+        let is_full = |target: &&PoolTarget| {
+            let open = table.open_connections(target.endpoint());
+            target.max_connections.is_some_and(|limit| open >= limit)
+        };
+        let targets = pool.targets.iter().chain(&pool.fallback);
+        targets.filter(is_full).map(PoolTarget::endpoint).collect()
     }
 
     /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note

@@ -165,6 +165,17 @@ impl Pool {
         endpoints.map(|id| id.backend).collect()
     }
 
+    /// Whether new clients can have to wait, because `is_full` is true for the endpoints that they may
+    /// get. One full endpoint is enough if the client's address selects it.
+    pub fn is_full(&self, is_full: impl FnMut(EndpointId) -> bool) -> bool {
+        let mut in_use = self.endpoints_in_use().into_iter().peekable();
+        if self.balance.needs_client_address() {
+            in_use.any(is_full)
+        } else {
+            in_use.peek().is_some() && in_use.all(is_full)
+        }
+    }
+
     /// [`Balance::waits_for_verdict`], unless the backends in use have no health check.
     pub fn waits_for_verdict(&self) -> bool {
         self.balance.waits_for_verdict() && !self.verdict_time.is_zero()

@@ -696,12 +696,7 @@ impl Search<'_> {
             return false;
         }
         let pool = core.pool(service.id()).unwrap_or_default();
-        let mut in_use = pool.backends_in_use().into_iter();
-        if pool.balance.needs_client_address() {
-            in_use.any(is_full)
-        } else {
-            in_use.all(is_full)
-        }
+        pool.is_full(|endpoint| is_full(endpoint.backend))
     }
 
     /// Reports each backend that leaves connections without a reply, and the service too if all its

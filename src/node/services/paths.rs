@@ -10,7 +10,7 @@ use super::forwarding::Forwarding;
 use super::ports::{Ports, Sample};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
-use chinthe_config::{self as config, Active, Announce, Config};
+use chinthe_config::{self as config, Active, Announce, Config, Transport};
 use chinthe_core::paths::{
     Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
 };
@@ -18,7 +18,7 @@ use chinthe_core::{Core, Holder, Input, ListenerState, PortId, ServiceId, Test, 
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_privileged::probes::{last_served, tcp_listeners};
-use chinthe_proxy::Proxy;
+use chinthe_proxy::{Proxy, ServiceLoad};
 use chinthe_report::status::{
     CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
 };
@@ -89,14 +89,16 @@ impl Paths {
                     .map(|crowded| crowded.service)
                     .collect(),
             };
+            let mut full_vips = vips_with_full_backends(core, config, proxy, &sample.loads);
             let listeners = self.ports.update(sample, config, now);
+            full_vips.extend(self.ports.full_vips(&listeners, config));
             self.lacks_listener = listeners
                 .0
                 .values()
                 .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
-                full_vips: self.ports.full_vips(&listeners, config),
+                full_vips,
                 listeners,
                 other_address: other_address(config, identity.address),
                 ..try_routes(core, config)
@@ -496,6 +498,39 @@ fn try_routes(core: &Core, config: &Config) -> Host {
         without_default_route,
         ..Host::default()
     }
+}
+
+/// The VIPs for which this node is no spare, because old connections fill the backends of a service.
+///
+/// A VIP whose clients this node gets is left out. There a limit often only paces short requests, and
+/// the shares of `active = "all"` would change with each sample.
+fn vips_with_full_backends(
+    core: &Core,
+    config: &Config,
+    proxy: &Proxy,
+    loads: &BTreeMap<ServiceId, ServiceLoad>,
+) -> BTreeSet<VipId> {
+    let is_standby = |vip: &VipId| core.vip(*vip).is_some_and(|vip| !vip.gets_clients());
+    let mut vips = BTreeSet::new();
+    for service in &config.services {
+        let has_connections = loads.get(&service.id).is_some_and(|load| load.active > 0);
+        if !has_connections || service.transport != Transport::Tcp {
+            continue;
+        }
+        let at_vips = config.vips_of(service.id).map(|vip| vip.id);
+        let standby_for: Vec<_> = at_vips.filter(is_standby).collect();
+        let mut backends = service.backends.iter();
+        // The pool of a large service takes long to build.
+        if standby_for.is_empty() || backends.all(|backend| backend.max_connections.is_none()) {
+            continue;
+        }
+        let pool = core.pool(service.id).unwrap_or_default();
+        let full = proxy.full_endpoints(&pool);
+        if pool.is_full(|endpoint| full.contains(&endpoint)) {
+            vips.extend(standby_for);
+        }
+    }
+    vips
 }
 
 /// This node's own address near the first VIP that has another IP version than `node_address`.

@@ -207,4 +207,10 @@ impl ServiceTable {
     pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> {
         self.entries.iter().map(|entry| entry.plan.id)
     }
+
+    /// The open connections to an address of a backend, over all workers.
+    pub(crate) fn open_connections(&self, endpoint: EndpointId) -> usize {
+        let shared = self.endpoints.get(&endpoint);
+        shared.map_or(0, |shared| shared.load.open())
+    }
 }

@@ -57,7 +57,9 @@ use crate::support::program::Program;
 
 pub(super) const GENERATOR: Generator = Generator {
     path: module_path!(),
-    fixed_seeds: &[138, 175, 261, 273, 281, 367, 413, 418, 1160, 1379, 1743],
+    fixed_seeds: &[
+        138, 175, 261, 273, 281, 367, 413, 418, 1160, 1379, 1743, 1857,
+    ],
     body: the_reports_agree_with_the_wire,
 };
 

@@ -508,11 +508,6 @@ impl Plan {
             && self.has(&[Fault::ProgramStops, Fault::PortClosed]);
         let needs_check = is_hidden || hangs_unseen || closes_unknown_port || has_errors;
         // A TCP proxy can't tell whether the clients get errors, too, or only the check does.
-        let is_undecided = has_errors && self.lacks_verdict;
-        // No client of such a standby waits for a backend.
-        let is_full_unnoticed = self.reached_limit == Some(Limit::Backends)
-            && self.is_at(&[Place::Standby])
-            && !self.is_active_all;
-        needs_check && !self.fails_check() || is_undecided || is_full_unnoticed
+        needs_check && !self.fails_check() || has_errors && self.lacks_verdict
     }
 }

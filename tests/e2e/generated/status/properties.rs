@@ -6,7 +6,7 @@ use chinthe_lab::ExchangeFailure;
 
 use super::files::{PROGRAM_NAME, VIP_NAME};
 use super::observation::{Observation, Problem};
-use super::plan::{FIRST_HOLDER, Fault, Place, Plan, Setup};
+use super::plan::{FIRST_HOLDER, Fault, Limit, Place, Plan, Setup};
 use super::violation::{Violation, Violations};
 use super::wire::{Fate, is_served};
 
@@ -88,7 +88,13 @@ pub(super) fn check_omissions(
     usual_notes: &[Problem],
     found: &mut Violations,
 ) {
-    let needs_report = !plan.faulty.is_empty() && !plan.may_go_unreported();
+    // Such a standby matters only if it is the next holder, which the properties 5 and 6 test.
+    let is_one_of_several_spares = plan.reached_limit == Some(Limit::Backends)
+        && plan.is_at(&[Place::Standby])
+        && !plan.is_active_all
+        && plan.nodes.len() > 2;
+    let needs_report =
+        !plan.faulty.is_empty() && !plan.may_go_unreported() && !is_one_of_several_spares;
     let alert = seen
         .alerts
         .iter()
