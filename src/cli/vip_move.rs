@@ -241,11 +241,17 @@ pub(super) fn report_connections(
 fn delay_of_drain(status: &Status, vip: &Vip, node: &str, was_holder: bool) -> Option<Delay> {
     let name = &vip.name;
     // While the node is a candidate, it has not received the override.
-    if vip.holder.as_deref() == Some(node) || candidate(vip, node).is_some_and(|own| own.eligible) {
+    let holds = vip.holder.as_deref() == Some(node);
+    if holds || candidate(vip, node).is_some_and(|own| own.eligible) {
+        let state = if holds {
+            "has not given up"
+        } else {
+            "is still a candidate for"
+        };
         let cause = blocked_messages_to(status, node).unwrap_or_default();
         return Some(Delay {
             is_blocked: false,
-            text: format!("`{node}` has not given up `{name}`{cause}"),
+            text: format!("`{node}` {state} `{name}`{cause}"),
         });
     }
     (was_holder && vip.holder.is_none()).then(|| without_holder(vip))
@@ -436,6 +442,13 @@ mod tests {
             let delay = Goal::Drained(node.into()).delay(&status, &status);
             assert_eq!(delay.unwrap().text.contains("7780/udp"), names_port);
         }
+    }
+
+    #[test]
+    fn a_drain_that_does_not_arrive_calls_no_backup_the_holder() {
+        let status = status("cH");
+        let delay = Goal::Drained("ha1".into()).delay(&status, &status);
+        assert_eq!(delay.unwrap().text, "`ha1` is still a candidate for `v1`");
     }
 
     #[test]
