@@ -15,7 +15,7 @@ use chinthe_report::admin::{
     self, OverrideEntry, OverrideRequest, OverrideSetting, ServerAddress, parse_backend,
     parse_node, parse_override_duration, parse_vip, target_text,
 };
-use chinthe_report::status::{Backend, Status, Verdict};
+use chinthe_report::status::{Backend, ProblemKind, Status, Verdict};
 
 /// A moved VIP stays for this time by default. A forgotten move would surprise the next operator.
 const MOVE_DURATION: &str = "10m";
@@ -254,13 +254,27 @@ fn set(
         .transpose()?;
     let overrides = admin::set_override(&node, token.as_deref(), &request)?;
     print(&summary(&request.target, &overrides.entries))?;
-    if let Some((goal, (_, before))) = goal.zip(before) {
-        if let Goal::Moved { vip, node } = &goal {
-            warn_of_other_file(&before, vip, node);
-        }
-        goal.wait(&node, &before, force)?;
+    let Some((goal, (_, before))) = goal.zip(before) else {
+        return check_delivery(&admin::fetch_status(&node)?.1);
+    };
+    if let Goal::Moved { vip, node } = &goal {
+        warn_of_other_file(&before, vip, node);
     }
-    Ok(())
+    goal.wait(&node, &before, force)
+}
+
+/// Fails if a running node may miss the override of a backend. It would go on sending clients to a
+/// backend that the operator is about to stop.
+fn check_delivery(status: &Status) -> Result<(), ErrorReport> {
+    let mut reports = status.reports();
+    let Some(cut) = reports.find(|problem| problem.kind == ProblemKind::OneWayTraffic) else {
+        return Ok(());
+    };
+    let message = format!(
+        "the override is set, but may not reach all nodes: {}",
+        cut.message
+    );
+    Err(Failure::new(message, &cut.hint).into())
 }
 
 /// Warns if the destination of a `move` has another configuration than the VIP's holder.

@@ -329,7 +329,10 @@ fn a_closed_cluster_port_of_the_holder_ends_no_connection(sandbox: Sandbox) -> O
     cluster.await_problem("7780")?;
     cluster.await_shares(&[1, 2, 3])?;
 
-    // The holder also learns of a change.
+    // Overrides don't reach the holder, but the advertisements of a drained node do.
+    let mut ready = cluster.ha(2).command();
+    let error = ready.args(["ready", "web/web1"]).exit_with(&[1])?;
+    assert!(error.contains("7780/udp"), "{error}");
     cluster.tell(2, "drain --node ha2")?;
     cluster.await_shares(&[1, 3])?;
     open.extend(cluster.connect(60)?);
