@@ -98,7 +98,6 @@ pub(super) fn compare_with_weights(sample: &Sample<'_>) -> Option<String> {
     let plan = sample.plan;
     let needs_no_verdict = matches!(plan.event, Event::Nothing | Event::Drain | Event::Reload(_));
     let has_known_weights = plan.balance == Balance::RoundRobin
-        && matches!(plan.naming, Naming::Address(_))
         && (needs_no_verdict || plan.gets_verdict())
         && !plan.has_slow_start();
     if sample.phase != Phase::LastSurvey || !has_known_weights {
