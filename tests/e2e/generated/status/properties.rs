@@ -88,7 +88,7 @@ pub(super) fn check_omissions(
     usual_notes: &[Problem],
     found: &mut Violations,
 ) {
-    // Such a standby matters only if it is the next holder, which the properties 5 and 6 test.
+    // A standby with full backends matters only if it is the next holder. The properties 5 and 6 test that.
     let is_one_of_several_spares = plan.reached_limit == Some(Limit::Backends)
         && plan.is_at(&[Place::Standby])
         && !plan.is_active_all

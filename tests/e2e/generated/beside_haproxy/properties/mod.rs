@@ -23,7 +23,7 @@ pub(super) enum Property {
     SameOnAllPorts,
     /// The servers get the same shares of the clients.
     Shares,
-    /// In the end, round robin gives each server the share of its weight, whatever haproxy does.
+    /// In the last survey, round robin gives each server the share of its weight. haproxy's shares don't count.
     Weights,
     /// A backup, or a server out of service, gets clients only if haproxy's does.
     Backup,
