@@ -1,6 +1,6 @@
 //! The handle by which the daemon starts, changes, observes and stops the workers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ use crate::udp::session;
 use crate::worker::Worker;
 use crate::worker::inbox::{WorkerInbox, is_closed};
 use chinthe_config as config;
-use chinthe_core::{EndpointId, Pool, PoolTarget, Pools, ServiceId, Time};
+use chinthe_core::{Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]
@@ -130,7 +130,7 @@ impl Proxy {
     pub fn replan(&self, plan: Plan, pools: Pools, listeners: Listeners) {
         let mut table = self.service_table();
         let plans = table.replan(plan);
-        let pools = Arc::new(table.pool_table(pools));
+        let pools = table.pool_table(pools);
         let closed = table.with_indexes(listeners.closed);
         let mut opened = listeners.opened.into_iter();
         for (worker, plan) in self.workers.iter().zip(plans) {
@@ -152,7 +152,7 @@ impl Proxy {
     /// Sets the backends for new connections and for retries. Open connections stay at their
     /// backend.
     pub fn set_pools(&self, pools: Pools) {
-        let pools = Arc::new(self.service_table().pool_table(pools));
+        let pools = self.service_table().pool_table(pools);
         self.notify_all(|inbox| inbox.pools = Some(Arc::clone(&pools)));
     }
 
@@ -249,6 +249,7 @@ impl Proxy {
             sum.streaks = streaks
                 .filter_map(|(endpoint, streak)| Some((endpoint, streak.get()?)))
                 .collect();
+            sum.full_endpoints = table.pools.full_endpoints().collect();
         }
         self.forwarded
             .lock()
@@ -265,21 +266,13 @@ impl Proxy {
             counters.add_loads_to(&mut sums, table.ids());
         }
         let active: u64 = sums.values().map(|load| load.active).sum();
-        for load in sums.values_mut() {
-            load.is_node_full = active >= self.max_connections as u64;
+        for (position, id) in table.ids().enumerate() {
+            if let Some(load) = sums.get_mut(&id) {
+                load.is_node_full = active >= self.max_connections as u64;
+                load.are_backends_full = table.pools.are_backends_full(ServiceIndex::at(position));
+            }
         }
         sums
-    }
-
-    /// The endpoints of a pool that have as many connections as their `max_connections` allows.
-    pub fn full_endpoints(&self, pool: &Pool) -> BTreeSet<EndpointId> {
-        let table = self.service_table();
-        let is_full = |target: &&PoolTarget| {
-            let open = table.open_connections(target.endpoint());
-            target.max_connections.is_some_and(|limit| open >= limit)
-        };
-        let targets = pool.targets.iter().chain(&pool.fallback);
-        targets.filter(is_full).map(PoolTarget::endpoint).collect()
     }
 
     /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note

@@ -235,6 +235,11 @@ impl PoolTarget {
         }
     }
 
+    /// Whether the target takes no further connection while it has `open` ones.
+    pub fn is_full(&self, open: usize) -> bool {
+        self.max_connections.is_some_and(|limit| open >= limit)
+    }
+
     /// The backend and its address.
     pub fn endpoint(&self) -> EndpointId {
         EndpointId::new(self.address, self.backend)

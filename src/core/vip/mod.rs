@@ -662,7 +662,19 @@ impl VipInstance {
                 || context.node.paths.abilities.awaits_check,
             is_candidate: self.candidate.ineligibility.is_none(),
             failed_checks: self.candidate.count_failed_checks(context),
+            is_full: self.is_full(context),
         }
+    }
+
+    /// Whether this node has no room for further clients of the VIP.
+    ///
+    /// Full backends count only while it gets no clients, so that old connections fill them. Otherwise
+    /// a limit often only paces short requests, and the shares would change with each sample.
+    fn is_full(&self, context: &Context<'_>) -> bool {
+        let host = &context.node.paths.host;
+        let mut with_full_backends = host.services_with_full_backends.iter();
+        let has_full_backends = with_full_backends.any(|id| self.settings().services.contains(id));
+        host.full_vips.contains(&self.id()) || has_full_backends && !self.gets_clients()
     }
 
     /// Whether new clients of the VIP reach this node: it has a share, or no node has one and it
@@ -738,7 +750,7 @@ impl VipInstance {
             path_may_serve: path.is_some_and(|result| result.may_serve),
             has_answered: own.path.has_answered,
             is_marked: own.path.is_marked(),
-            is_full: context.node.paths.host.full_vips.contains(&self.id()),
+            is_full: self.is_full(context),
             in_ring: self.is_in_ring(),
             draining_connections: self
                 .draining_connections()

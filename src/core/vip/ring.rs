@@ -106,6 +106,8 @@ pub(super) struct RingRole {
     pub(super) may_be_worse: bool,
     /// How many tracked checks don't pass on this node; see [`VipAdvertisement::failed_checks`].
     pub(super) failed_checks: u8,
+    /// This node has no room for further clients.
+    pub(super) is_full: bool,
 }
 
 impl RingView {
@@ -331,8 +333,7 @@ impl RingView {
             return false;
         };
         // Only nodes with a share are compared, so a fault that all of them have takes no share.
-        let is_full = node.paths.host.full_vips.contains(&vip.id);
-        let own = ShareRank::new(role.failed_checks, is_full);
+        let own = ShareRank::new(role.failed_checks, role.is_full);
         let is_better = |other: &Other<'_>| ShareRank::of(other.vip) > own;
         let is_worse = role.is_worse || serving.iter().any(is_better);
         if role.holds {

@@ -373,10 +373,8 @@ mod tests {
     fn a_shortage_counts_for_ten_seconds() {
         let incidents = Incidents::default();
         let mut traffic = super::super::traffic::TrafficWatch::default();
-        let (config, ..) = crate::setup::example::node();
         let counts = [(0, 1), (2, 2), (2, 11), (2, 12)].map(|(shortages, second)| {
             traffic.update(
-                &config,
                 &chinthe_proxy::Counters {
                     shortages,
                     ..Default::default()

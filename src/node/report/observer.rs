@@ -84,9 +84,7 @@ impl Observer {
     /// The problems that this node sees itself, and that have lasted for long enough.
     fn own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
-        history
-            .traffic
-            .update(&snapshot.node.config, counters, snapshot.now);
+        history.traffic.update(counters, snapshot.now);
         history
             .traffic
             .forget_unused(&snapshot.core, &snapshot.node.config);

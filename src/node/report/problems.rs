@@ -691,12 +691,13 @@ impl Search<'_> {
         let Some(turned_away_at) = incidents.turned_away_at(service.id()) else {
             return false;
         };
-        let is_full = |backend| self.traffic.is_full_since(backend, turned_away_at);
-        if !service.backends().iter().map(Backend::id).any(is_full) {
+        let was_full = |backend: &Backend| self.traffic.full_backends.contains_key(&backend.id());
+        // The pool of a large service takes long to build.
+        if !service.backends().iter().any(was_full) {
             return false;
         }
         let pool = core.pool(service.id()).unwrap_or_default();
-        pool.is_full(|endpoint| is_full(endpoint.backend))
+        pool.is_full(|endpoint| self.traffic.is_full_since(endpoint, turned_away_at))
     }
 
     /// Reports each backend that leaves connections without a reply, and the service too if all its

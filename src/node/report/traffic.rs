@@ -20,11 +20,11 @@ const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
 /// What the proxy's counters have shown lately.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficWatch {
-    /// When each backend was last seen at its `max_connections`. Old entries are removed.
+    /// When an address of each backend was last seen at its limit. Old entries are removed.
     pub(crate) full_backends: BTreeMap<BackendId, Time>,
-    /// The backends that are full now: their total and open connections, and since when these
-    /// numbers are unchanged.
-    occupied: BTreeMap<BackendId, ((u64, u64), Time)>,
+    /// The addresses that are full now: the total and open connections of their backends, and since
+    /// when these numbers are unchanged.
+    occupied: BTreeMap<EndpointId, ((u64, u64), Time)>,
     /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
@@ -37,7 +37,7 @@ pub(crate) struct TrafficWatch {
 }
 
 impl TrafficWatch {
-    pub(crate) fn update(&mut self, config: &Config, counters: &Counters, now: Time) {
+    pub(crate) fn update(&mut self, counters: &Counters, now: Time) {
         if std::mem::replace(&mut self.shortages, counters.shortages) != counters.shortages {
             self.shortage_at = Some(now);
         }
@@ -53,30 +53,22 @@ impl TrafficWatch {
         }
         self.refusals
             .retain(|id, _| counters.backends.contains_key(id));
-        let occupied_before = std::mem::take(&mut self.occupied);
-        for service in &config.services {
-            for backend in &service.backends {
-                let Some(counted) = counters.backends.get(&backend.id) else {
-                    continue;
-                };
-                if counted.connect_failures.iter().any(|count| *count > 0) {
-                    self.refusals
-                        .entry(backend.id)
-                        .or_default()
-                        .update(counted, now);
-                }
-                if backend
-                    .max_connections
-                    .is_some_and(|limit| counted.active >= limit as u64)
-                {
-                    self.full_backends.insert(backend.id, now);
-                    let numbers = (counted.connections, counted.active);
-                    let before = occupied_before.get(&backend.id).copied();
-                    let unchanged = before.filter(|(earlier, _)| *earlier == numbers);
-                    self.occupied
-                        .insert(backend.id, unchanged.unwrap_or((numbers, now)));
-                }
+        for (id, counted) in &counters.backends {
+            if counted.connect_failures.iter().any(|count| *count > 0) {
+                self.refusals.entry(*id).or_default().update(counted, now);
             }
+        }
+        let occupied_before = std::mem::take(&mut self.occupied);
+        for endpoint in &counters.full_endpoints {
+            let Some(counted) = counters.backends.get(&endpoint.backend) else {
+                continue;
+            };
+            self.full_backends.insert(endpoint.backend, now);
+            let numbers = (counted.connections, counted.active);
+            let before = occupied_before.get(endpoint).copied();
+            let unchanged = before.filter(|(earlier, _)| *earlier == numbers);
+            self.occupied
+                .insert(*endpoint, unchanged.unwrap_or((numbers, now)));
         }
     }
 
@@ -116,10 +108,10 @@ impl TrafficWatch {
         }
     }
 
-    /// Whether the backend is full, and no place at it has been free since `time`.
-    pub(crate) fn is_full_since(&self, backend: BackendId, time: Time) -> bool {
+    /// Whether the address is full, and no place at it has been free since `time`.
+    pub(crate) fn is_full_since(&self, endpoint: EndpointId, time: Time) -> bool {
         self.occupied
-            .get(&backend)
+            .get(&endpoint)
             .is_some_and(|(_, since)| *since <= time)
     }
 

@@ -89,16 +89,16 @@ impl Paths {
                     .map(|crowded| crowded.service)
                     .collect(),
             };
-            let mut full_vips = vips_with_full_backends(core, config, proxy, &sample.loads);
+            let services_with_full_backends = with_full_backends(&sample.loads, config);
             let listeners = self.ports.update(sample, config, now);
-            full_vips.extend(self.ports.full_vips(&listeners, config));
             self.lacks_listener = listeners
                 .0
                 .values()
                 .any(|state| *state == ListenerState::Missing);
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
-                full_vips,
+                full_vips: self.ports.full_vips(&listeners, config),
+                services_with_full_backends,
                 listeners,
                 other_address: other_address(config, identity.address),
                 ..try_routes(core, config)
@@ -500,37 +500,15 @@ fn try_routes(core: &Core, config: &Config) -> Host {
     }
 }
 
-/// The VIPs for which this node is no spare, because old connections fill the backends of a service.
-///
-/// A VIP whose clients this node gets is left out. There a limit often only paces short requests, and
-/// the shares of `active = "all"` would change with each sample.
-fn vips_with_full_backends(
-    core: &Core,
-    config: &Config,
-    proxy: &Proxy,
+/// The TCP services whose backends are full. A new UDP client replaces an idle session instead.
+fn with_full_backends(
     loads: &BTreeMap<ServiceId, ServiceLoad>,
-) -> BTreeSet<VipId> {
-    let is_standby = |vip: &VipId| core.vip(*vip).is_some_and(|vip| !vip.gets_clients());
-    let mut vips = BTreeSet::new();
-    for service in &config.services {
-        let has_connections = loads.get(&service.id).is_some_and(|load| load.active > 0);
-        if !has_connections || service.transport != Transport::Tcp {
-            continue;
-        }
-        let at_vips = config.vips_of(service.id).map(|vip| vip.id);
-        let standby_for: Vec<_> = at_vips.filter(is_standby).collect();
-        let mut backends = service.backends.iter();
-        // The pool of a large service takes long to build.
-        if standby_for.is_empty() || backends.all(|backend| backend.max_connections.is_none()) {
-            continue;
-        }
-        let pool = core.pool(service.id).unwrap_or_default();
-        let full = proxy.full_endpoints(&pool);
-        if pool.is_full(|endpoint| full.contains(&endpoint)) {
-            vips.extend(standby_for);
-        }
-    }
-    vips
+    config: &Config,
+) -> BTreeSet<ServiceId> {
+    let services = config.services.iter();
+    let tcp = services.filter(|service| service.transport == Transport::Tcp);
+    let is_full = |id: &ServiceId| loads.get(id).is_some_and(|load| load.are_backends_full);
+    tcp.map(|service| service.id).filter(is_full).collect()
 }
 
 /// This node's own address near the first VIP that has another IP version than `node_address`.

@@ -1,6 +1,7 @@
 //! The pools as all workers share them, and the balancing methods.
 
 use std::cmp::Ordering;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -189,12 +190,22 @@ impl PoolTable {
         let Some(service) = self.services.get(service.position()) else {
             return false;
         };
-        let is_full = |(target, load): &(PoolTarget, Arc<Load>)| {
-            target
-                .max_connections
-                .is_some_and(|limit| load.open() >= limit)
+        !service.targets.is_empty() && service.full_endpoints().count() == service.targets.len()
+    }
+
+    /// Whether new TCP clients of the service can have to wait for a place. See [`Pool::is_full`].
+    pub(crate) fn are_backends_full(&self, service: ServiceIndex) -> bool {
+        let service = self.services.get(service.position());
+        let Some(service) = service.filter(|_| self.has_limits) else {
+            return false;
         };
-        !service.targets.is_empty() && service.targets.iter().all(is_full)
+        let full: BTreeSet<_> = service.full_endpoints().collect();
+        !full.is_empty() && service.pool.is_full(|endpoint| full.contains(&endpoint))
+    }
+
+    /// The targets of all services that have reached their limit of connections.
+    pub(crate) fn full_endpoints(&self) -> impl Iterator<Item = EndpointId> {
+        self.services.iter().flat_map(BalancedPool::full_endpoints)
     }
 
     /// Whether this table may close other connections than `before`.
@@ -355,6 +366,12 @@ impl BalancedPool {
         }
     }
 
+    fn full_endpoints(&self) -> impl Iterator<Item = EndpointId> {
+        let targets = self.targets.iter();
+        let full = targets.filter(|(target, load)| target.is_full(load.open()));
+        full.map(|(target, _)| target.endpoint())
+    }
+
     /// The best target that is not in `tried` and has not reached its limit.
     ///
     /// A retry does not take a turn. Until the core has ejected a dead backend, the next one in the
@@ -364,7 +381,7 @@ impl BalancedPool {
         let usable = |index: usize| {
             let (target, load) = &self.targets[index];
             let open = load.open();
-            let is_full = target.max_connections.is_some_and(|limit| open >= limit);
+            let is_full = target.is_full(open);
             let is_skipped = target.is_unchecked && !client.waits_for_check;
             (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice {
                 index,
@@ -438,14 +455,9 @@ impl BalancedPool {
     fn own_target(&self, address: IpAddr, client: Criteria, tried: &[EndpointId]) -> Option<usize> {
         let is_possible = |index: &usize| {
             let (target, load) = &self.targets[*index];
-            let has_place = || {
-                target
-                    .max_connections
-                    .is_none_or(|limit| load.open() < limit)
-            };
             !is_tried(target, tried)
                 && (client.waits_for_check || !target.is_unchecked)
-                && (client.waits_for_place || has_place())
+                && (client.waits_for_place || !target.is_full(load.open()))
         };
         let main = self.pool.targets.len();
         let weighted = (0..main).filter(|index| self.targets[*index].0.weight > 0);

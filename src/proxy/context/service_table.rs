@@ -26,7 +26,8 @@ pub(crate) struct ServiceTable {
     entries: Vec<Entry>,
     /// Each address of a backend, also removed ones that have open connections.
     endpoints: BTreeMap<EndpointId, SharedEndpoint>,
-    pools_version: u64,
+    /// The pools that the workers got last.
+    pub(crate) pools: Arc<PoolTable>,
     /// One entry per worker.
     pub(crate) counters: Vec<Arc<WorkerCounters>>,
 }
@@ -167,7 +168,7 @@ impl ServiceTable {
     }
 
     /// Prepares `pools` for the workers, and updates since when each service is unserved.
-    pub(crate) fn pool_table(&mut self, mut pools: Pools) -> PoolTable {
+    pub(crate) fn pool_table(&mut self, mut pools: Pools) -> Arc<PoolTable> {
         self.remove_unused_endpoints();
         let mut balanced = Vec::new();
         for position in 0..self.entries.len() {
@@ -181,9 +182,10 @@ impl ServiceTable {
             pool.unserved_since = *since;
             balanced.push(pool);
         }
-        self.pools_version += 1;
+        let version = self.pools.version + 1;
         let streaks = self.streaks().map(|(id, streak)| (id, Arc::clone(streak)));
-        PoolTable::new(balanced, streaks.collect(), self.pools_version)
+        self.pools = Arc::new(PoolTable::new(balanced, streaks.collect(), version));
+        Arc::clone(&self.pools)
     }
 
     fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
@@ -206,11 +208,5 @@ impl ServiceTable {
     /// Ids of all services, ordered by [`ServiceIndex`].
     pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> {
         self.entries.iter().map(|entry| entry.plan.id)
-    }
-
-    /// The open connections to an address of a backend, over all workers.
-    pub(crate) fn open_connections(&self, endpoint: EndpointId) -> usize {
-        let shared = self.endpoints.get(&endpoint);
-        shared.map_or(0, |shared| shared.load.open())
     }
 }

@@ -26,6 +26,8 @@ pub struct Counters {
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have not replied to their last clients.
     pub streaks: BTreeMap<EndpointId, Streak>,
+    /// The addresses of backends that have reached their limit: the agent's, or else the configured one.
+    pub full_endpoints: BTreeSet<EndpointId>,
     /// Number of workers.
     pub workers: u64,
     /// How many connections may be open at once, over all workers.
@@ -58,6 +60,8 @@ pub struct ServiceLoad {
     pub clients_wait: bool,
     /// All services together have as many connections as the node allows.
     pub is_node_full: bool,
+    /// The backends that a new client may get have reached their limits.
+    pub are_backends_full: bool,
 }
 
 /// A limit at which the proxy accepts no further client.

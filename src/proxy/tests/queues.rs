@@ -75,6 +75,38 @@ fn a_limit_is_reached_before_a_client_waits_at_it() {
 }
 
 #[test]
+fn the_backends_are_full_when_each_address_has_reached_the_limit_of_the_latest_pool() {
+    let backends = [Backend::echo(), Backend::echo()];
+    let addresses = [0, 1].map(|index| (backends[index].address, 1));
+    let service = Setup::default().start(&addresses);
+    let set_limit = |limit| {
+        let mut targets = targets(&addresses);
+        for target in &mut targets {
+            target.max_connections = Some(limit);
+        }
+        service.set_pool(&Pool {
+            targets,
+            ..Pool::default()
+        });
+    };
+    let full = || {
+        let counters = service.counters();
+        let are_backends_full = counters.loads[&SERVICE].are_backends_full;
+        (counters.full_endpoints.len(), are_backends_full)
+    };
+    set_limit(1);
+    let mut clients = Vec::new();
+    for expected in [(1, false), (2, true)] {
+        let mut client = service.connect();
+        exchange_byte(&mut client);
+        clients.push(client);
+        assert_eq!(full(), expected);
+    }
+    set_limit(2);
+    assert_eq!(full(), (0, false));
+}
+
+#[test]
 fn no_client_waits_below_a_limit() {
     for limit in LIMITS {
         let echo = Backend::echo();

@@ -274,9 +274,17 @@ impl Pair {
             }
             self.run_for(1);
             let config = &self.own.node.config;
-            self.traffic.update(config, &self.counters, self.own.now);
+            self.traffic.update(&self.counters, self.own.now);
             self.traffic.forget_unused(&self.own.core, config);
         }
+    }
+
+    /// Lets two connections fill an address of `web1`.
+    fn fill(&mut self, address: &str) {
+        let web1 = backend_id("myweb", "web1");
+        self.counters.backends.entry(web1).or_default().active += 2;
+        let endpoint = (address.parse().unwrap(), web1).into();
+        self.counters.full_endpoints.insert(endpoint);
     }
 
     fn first_line(&self) -> String {
@@ -823,7 +831,7 @@ fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_fr
         ),
     ]);
     let web1 = backend_id("myweb", "web1");
-    pair.counters.backends.entry(web1).or_default().active = 2;
+    pair.fill("192.168.56.11:80");
     pair.relay("web1", 1, 0, 0);
     assert_eq!(pair.kinds(), [""; 0]);
     let Snapshot { incidents, now, .. } = &mut pair.own;
@@ -836,6 +844,30 @@ fn a_full_backend_that_has_turned_a_client_away_is_a_problem_until_a_place_is_fr
     assert_eq!(pair.kinds(), [""; 0]);
 }
 
+#[test]
+fn a_backend_with_a_name_is_full_only_if_all_its_addresses_are() {
+    let addresses = ["10.0.0.1:80", "10.0.0.2:80"];
+    let is_reported = [1, 2].map(|full| {
+        let mut pair = Pair::with(&[
+            ("'192.168.56.11:80'", "'web.test:80'\nmax_connections = 2"),
+            ("name = 'web2'", "name = 'web2'\nbackup = true"),
+        ]);
+        pair.resolve(&addresses);
+        for address in addresses {
+            pair.check_address(address, None);
+        }
+        for address in &addresses[..full] {
+            pair.fill(address);
+        }
+        pair.relay("web1", 5, 0, 0);
+        let Snapshot { incidents, now, .. } = &mut pair.own;
+        incidents.record_turned_away(service_id("myweb"), *now);
+        pair.relay("web1", 10, 0, 0);
+        pair.kinds().contains(&"service_without_backend")
+    });
+    assert_eq!(is_reported, [false, true]);
+}
+
 /// Whether a client that times out in the queue of a full backend is still a problem 10 s later.
 fn keeps_reporting_full_backend(replacement: (&str, &str), change: impl FnOnce(&mut Pair)) -> bool {
     let mut pair = Pair::with(&[
@@ -843,8 +875,7 @@ fn keeps_reporting_full_backend(replacement: (&str, &str), change: impl FnOnce(&
         ("name = 'web2'", "name = 'web2'\nbackup = true"),
         replacement,
     ]);
-    let web1 = backend_id("myweb", "web1");
-    pair.counters.backends.entry(web1).or_default().active = 2;
+    pair.fill("192.168.56.11:80");
     change(&mut pair);
     pair.relay("web1", 5, 0, 0);
     let Snapshot { incidents, now, .. } = &mut pair.own;
