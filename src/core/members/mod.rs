@@ -220,12 +220,12 @@ impl Members {
             .map(|seen| seen.member)
             .filter(|id| self.get(*id).is_none())
             .collect();
-        // Sorted for the binary search in `age_of`.
+        // Sorted for the binary search in `Advertisement::age_of`.
         advertisement
             .last_seen
             .sort_unstable_by_key(|seen| seen.member);
         let disagrees = self.iter().any(|(third, member)| {
-            third != id && member.is_received_by_one(age_of(&advertisement, third), now)
+            third != id && member.is_received_by_one(advertisement.age_of(third), now)
         });
         let mut member = Member {
             address,
@@ -604,8 +604,14 @@ impl Members {
         member: &Member,
         now: Time,
     ) -> impl Iterator<Item = (MemberId, &Member)> {
+        let receives = |receiver: &Member, sender_id: MemberId, sender: &Member| {
+            let max_age = suspect_after(sender.advertisement.interval);
+            receiver
+                .advertisement
+                .receives_unicast_from(sender_id, max_age)
+        };
         self.alive(now).filter(move |(other_id, other)| {
-            member.has_recently_seen(*other_id, other) && other.has_recently_seen(id, member)
+            receives(member, *other_id, other) && receives(other, id, member)
         })
     }
 
@@ -621,10 +627,8 @@ impl Members {
     ) -> impl Iterator<Item = (MemberId, &Member)> {
         self.alive_or_suspect(now).filter(move |(_, member)| {
             member.unicast_at >= since
-                && member.has_unicast_with(me)
-                && member
-                    .last_receipt_from(me)
-                    .is_some_and(|at| member.advertised_at.since(at) < time)
+                && !member.lacks_unicast()
+                && member.advertisement.receives_unicast_from(me, time)
         })
     }
 
@@ -715,7 +719,7 @@ impl Member {
 
     /// When the member last received an advertisement from `other`.
     pub fn last_receipt_from(&self, other: MemberId) -> Option<Time> {
-        Some(self.advertised_at - age_of(&self.advertisement, other)?)
+        Some(self.advertised_at - self.advertisement.age_of(other)?)
     }
 
     /// Whether the member and this node, `me`, receive each other and the same other nodes.
@@ -742,14 +746,6 @@ impl Member {
     /// Whether neither the member nor this node, `me`, receives only the beacons of the other one.
     pub(crate) fn has_unicast_with(&self, me: MemberId) -> bool {
         !self.lacks_unicast() && !self.advertisement.lacks_unicast_from(me)
-    }
-
-    /// Whether the member had recently received a unicast advertisement from `other` when it sent
-    /// its newest one.
-    fn has_recently_seen(&self, id: MemberId, other: &Self) -> bool {
-        let recent = suspect_after(other.advertisement.interval);
-        let is_recent = age_of(&self.advertisement, id).is_some_and(|age| age < recent);
-        is_recent && !self.advertisement.lacks_unicast_from(id)
     }
 
     /// When the member becomes suspect if it stays silent.
@@ -839,13 +835,6 @@ impl Member {
             .filter(|(new, old)| without_ages(new) != without_ages(old));
         News::Vips(changed.map(|(new, _)| new.vip).collect())
     }
-}
-
-/// How long before a stored advertisement its sender had last received `other`.
-fn age_of(advertisement: &Advertisement, other: MemberId) -> Option<Duration> {
-    let list = &advertisement.last_seen;
-    let position = list.binary_search_by_key(&other, |seen| seen.member).ok()?;
-    Some(list[position].age)
 }
 
 /// A copy of a VIP's entry with its ages set to zero, so that a comparison finds only real changes.

@@ -197,6 +197,21 @@ pub enum ListenerState {
 }
 
 impl Advertisement {
+    /// How long before this advertisement its sender had last received `other`. `last_seen` has to
+    /// be sorted by member.
+    pub(crate) fn age_of(&self, other: MemberId) -> Option<Duration> {
+        let list = &self.last_seen;
+        let position = list.binary_search_by_key(&other, |seen| seen.member).ok()?;
+        Some(list[position].age)
+    }
+
+    /// Whether a vote of `other` can reach the sender: that had received `other` less than `max_age`
+    /// before, and not only its beacons.
+    pub(crate) fn receives_unicast_from(&self, other: MemberId, max_age: Duration) -> bool {
+        let is_recent = self.age_of(other).is_some_and(|age| age < max_age);
+        is_recent && !self.lacks_unicast_from(other)
+    }
+
     /// Whether only the beacons of `other` reach the sender. Votes and gossip need unicast.
     pub fn lacks_unicast_from(&self, other: MemberId) -> bool {
         self.extension.only_multicast_from.contains(&other)

@@ -82,17 +82,16 @@ struct Eligible<'a> {
 }
 
 impl<'a> NodeOrder<'a> {
-    /// The VIPs of each advertisement have to be sorted by id.
+    /// In each advertisement, `vips` and `last_seen` have to be sorted by id.
     pub(crate) fn new(
         nodes: BTreeMap<MemberId, Advertisement>,
         addresses: BTreeMap<MemberId, IpAddr>,
         vips: impl Iterator<Item = &'a VipSettings>,
     ) -> Self {
         let receives = |to: &MemberId, from: &MemberId| {
-            let limit = nodes[from].interval * BLOCKED_INTERVALS;
-            let mut last_seen = nodes[to].last_seen.iter();
-            let is_recent = last_seen.any(|seen| seen.member == *from && seen.age < limit);
-            to == from || is_recent && !nodes[to].lacks_unicast_from(*from)
+            // Operators are told only of a lasting cut, while a hand-over waits at any gap.
+            let max_age = nodes[from].interval * BLOCKED_INTERVALS;
+            to == from || nodes[to].receives_unicast_from(*from, max_age)
         };
         let mut voters = BTreeMap::new();
         for (id, _) in nodes
