@@ -74,7 +74,7 @@ pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> b
 ///
 /// Such a beacon must keep no fence open. With a majority none is sent: that holder loses its votes
 /// before it resets anything, and the end of its fence must depend on its grants alone.
-fn beacons_for_ring(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
+fn may_beacon_for_ring(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     node.quorum.is_none()
         && now >= node.fence_closes_at
         && vips.iter().any(VipInstance::is_in_ring)
@@ -163,7 +163,7 @@ impl Advertiser {
             node.fence_closes_at = node.fence_closes_at.min(closes_at);
             self.is_beacon_due = true;
         }
-        is_allowed || beacons_for_ring(node, vips, now)
+        is_allowed || may_beacon_for_ring(node, vips, now)
     }
 
     /// Sets the time of the next regular advertisement. An extra advertisement doesn't shift the

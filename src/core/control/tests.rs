@@ -107,6 +107,8 @@ struct TestNode {
     now: Time,
     /// The outputs since the last reload.
     outputs: Vec<Output>,
+    /// Whether a beacon went with the last advertisement.
+    has_sent_beacon: bool,
 }
 
 impl TestNode {
@@ -118,6 +120,7 @@ impl TestNode {
             core: Core::new(settings, Time::ZERO),
             now: Time::ZERO,
             outputs: Vec::new(),
+            has_sent_beacon: false,
         };
         node.handle(Input::GuardIncarnation(Incarnation([1; 16])));
         node.handle(Input::Listening {
@@ -166,6 +169,10 @@ impl TestNode {
     fn carry_out_outputs(&mut self) {
         let outputs: Vec<Output> = std::iter::from_fn(|| self.core.poll_output()).collect();
         let answers: Vec<Input> = outputs.iter().filter_map(ideal_answer).collect();
+        let is_advertisement = |output: &Output| matches!(output, Output::Advertise(_));
+        if outputs.iter().any(is_advertisement) {
+            self.has_sent_beacon = self.core.take_beacon(self.now);
+        }
         self.outputs.extend(outputs);
         if !answers.is_empty() {
             for answer in answers {
@@ -499,6 +506,7 @@ fn new_daemon(json: &str, settings: Settings, now: Time) -> TestNode {
         core,
         now,
         outputs: Vec::new(),
+        has_sent_beacon: false,
     };
     node.carry_out_outputs();
     node.run_for(Duration::from_secs(2));
@@ -800,6 +808,49 @@ fn a_node_that_is_no_candidate_announces_its_stop_at_once() {
     node.handle(Input::Shutdown);
     let is_leaving = |output: &Output| matches!(output, Output::Advertise(sent) if sent.leaving);
     assert!(node.outputs.iter().any(is_leaving));
+}
+
+/// A node that holds a VIP with `active = "all"`.
+fn holder_in_ring() -> TestNode {
+    let mut settings = settings(101, &["web1"], &[]);
+    settings.vips[0].is_all_active = true;
+    let node = TestNode::holding(settings);
+    assert!(node.has_sent_beacon);
+    node
+}
+
+#[test]
+fn a_holder_in_a_ring_sends_no_beacon_after_a_pause_in_which_its_fence_has_closed() {
+    let mut node = holder_in_ring();
+    let decided_at = node.now + Duration::from_millis(100);
+    node.core.decide(decided_at);
+    assert!(!node.core.take_beacon(decided_at + Duration::from_secs(1)));
+}
+
+#[test]
+fn a_former_holder_in_a_ring_sends_beacons_again_only_after_its_fence_has_closed() {
+    let mut node = holder_in_ring();
+    let senior_holder = VipAdvertisement {
+        vip: VIP,
+        state: VipState::Active,
+        effective_priority: 200,
+        held_for: Duration::from_secs(3600),
+        mac: Mac([4; 6]),
+        in_ring: true,
+        ..VipAdvertisement::default()
+    };
+    let mut beacons = Vec::new();
+    for _ in 0..100 {
+        node.receive_from(2, 2, |sent| sent.vips = vec![senior_holder]);
+        node.run_for(Duration::from_millis(10));
+        beacons.push((node.core.vips()[0].state(), node.has_sent_beacon));
+    }
+    beacons.retain(|(state, _)| *state != VipState::Active);
+    beacons.dedup();
+    assert_eq!(
+        beacons,
+        [(VipState::Backup, false), (VipState::Backup, true)]
+    );
 }
 
 #[test]

@@ -24,7 +24,12 @@ impl TestNode {
     }
 
     /// Receives an advertisement of a node from the address with the last byte `host`.
-    fn receive_from(&mut self, id: u64, host: u8, change: impl FnOnce(&mut Advertisement)) {
+    pub(super) fn receive_from(
+        &mut self,
+        id: u64,
+        host: u8,
+        change: impl FnOnce(&mut Advertisement),
+    ) {
         self.now = self.now + Duration::from_millis(1);
         let mut advertisement = Advertisement {
             name: format!("ha{id}"),
