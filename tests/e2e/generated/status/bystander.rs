@@ -8,6 +8,7 @@ use super::observation::Observation;
 use super::plan::{Check, Families, Fault, Limit, Plan};
 use super::violation::{Violation, Violations};
 use super::wire::is_served;
+use crate::support::alerting::Alert;
 
 pub(super) const VIP_NAME: &str = "vi_2";
 const SERVICE_NAME: &str = "intranet";
@@ -56,35 +57,39 @@ backend = [{{ name = '{BACKEND}', address = '192.168.56.1{BACKEND_NUMBER}:{BACKE
 
 /// `moves` counts the takeovers of the second VIP since the fault began.
 pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut Violations) {
-    // All services of a node share its limit.
-    if plan.reached_limit == Some(Limit::Node) {
-        return check_holder(moves, found);
-    }
     let loses_nodes = !plan.is_on_backends()
         && plan.fault.is_some_and(|(fault, _)| {
             fault.ends_daemon() || matches!(fault, Fault::Drained | Fault::ClusterPortClosed)
         });
-    let loses_majority =
-        loses_nodes && plan.has_majority && 2 * plan.faulty.len() >= plan.nodes.len();
+    let loses_majority = plan.loses_majority();
     let loses_holder = loses_majority || loses_nodes && plan.is_faulty(plan.second_holder);
-    if !loses_holder {
-        check_holder(moves, found);
+    if !loses_holder && moves > 0 {
+        found.insert(Violation::BystanderMoves, format!("{moves} moves"));
     }
     let has_no_node = loses_majority || loses_nodes && plan.faulty.len() == plan.nodes.len();
-    if !has_no_node && !is_served(&seen.second_clients) {
+    // All services of a node share its limit.
+    let has_full_node = plan.reached_limit == Some(Limit::Node);
+    let is_holder_full = has_full_node && plan.is_faulty(plan.second_holder);
+    if !has_no_node && !is_holder_full && !is_served(&seen.second_clients) {
         found.insert(
             Violation::BystanderFails,
             format!("{:?}", seen.second_clients),
         );
     }
 
+    let has_outage = is_holder_full && seen.second_clients.answered() == 0;
+    if has_outage && !seen.critical_alerts().any(is_subject_of) {
+        let outage = format!("all clients of {SERVICE_NAME} fail");
+        found.insert(Violation::OutageNotCritical, outage);
+    }
+
     let mut names = vec![BACKEND.to_owned()];
     // A node that receives no messages knows no holder.
-    if !has_no_node && !plan.has(&[Fault::ClusterPortClosed]) {
+    if !has_no_node && !has_full_node && !plan.has(&[Fault::ClusterPortClosed]) {
         names.extend([SERVICE_NAME.into(), PORT.to_string()]);
     }
     // Otherwise the VIP may really lack a spare.
-    if !loses_nodes && plan.survives_loss_of_a_node() {
+    if !loses_nodes && !has_full_node && plan.survives_loss_of_a_node() {
         names.push(VIP_NAME.into());
     }
     let mut reports: Vec<_> = seen
@@ -109,8 +114,8 @@ pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut V
     }
 }
 
-fn check_holder(moves: usize, found: &mut Violations) {
-    if moves > 0 {
-        found.insert(Violation::BystanderMoves, format!("{moves} moves"));
-    }
+/// Whether the alert is about the second service.
+pub(super) fn is_subject_of(alert: &Alert) -> bool {
+    let service = alert.get("service");
+    service.is_some_and(|name| name == SERVICE_NAME)
 }

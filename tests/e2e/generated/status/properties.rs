@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use chinthe_lab::ExchangeFailure;
 
+use super::bystander;
 use super::files::{PROGRAM_NAME, VIP_NAME};
 use super::observation::{Observation, Problem};
 use super::plan::{FIRST_HOLDER, Fault, Limit, Place, Plan, Setup};
@@ -60,7 +61,12 @@ pub(super) fn check_false_alarms(plan: &Plan, seen: &Observation, found: &mut Vi
     let are_all_served = seen.clients.values().all(is_served);
     for alert in seen.critical_alerts() {
         let is_split_brain = alert["alertname"] == "ChintheVipTwoHolders" && seen.holders.len() > 1;
-        if are_all_served && !is_split_brain {
+        let is_without_outage = if bystander::is_subject_of(alert) {
+            is_served(&seen.second_clients)
+        } else {
+            are_all_served
+        };
+        if is_without_outage && !is_split_brain {
             found.insert(Violation::CriticalWithoutOutage, format!("{alert:?}"));
         }
     }
