@@ -942,6 +942,9 @@ impl Guard {
     }
 
     fn release(&mut self, released: &BTreeMap<VipIndex, bool>, now: Time) {
+        // Only a renewal extends the addresses of a hidden VIP, together with the rules that hide them.
+        // The daemon repeats its order to a slow guard, and the addresses would outlast the rules.
+        let hidden_before = self.all(|vip| vip.is_hidden);
         for (at, drain) in released {
             let vip = &mut self.vips[*at];
             vip.hidden_until = Time::ZERO;
@@ -957,11 +960,11 @@ impl Guard {
             }
         }
         let vips: Vec<VipIndex> = released.keys().copied().collect();
-        let (draining, others) = vips.iter().partition(|vip| released[*vip]);
+        let (draining, others): (Vec<_>, _) = vips.iter().partition(|vip| released[*vip]);
         self.then([
             // The rules hide a hidden VIP before the loopback interface has it.
             PlannedStep::Act(GuardAction::UpdateRingRules),
-            PlannedStep::AddToLoopback(draining),
+            PlannedStep::AddToLoopback(without(&draining, &hidden_before)),
             PlannedStep::Remove(vips, RemovalReason::Released),
             PlannedStep::Act(GuardAction::SendReports),
             PlannedStep::EndDraining(others),
@@ -1223,6 +1226,19 @@ mod tests {
                 GuardAction::Announce(vec![(VipIndex(0), false)])
             ]
         );
+    }
+
+    #[test]
+    fn a_repeated_release_does_not_extend_a_hidden_address_without_its_rules() {
+        let now = Time::ZERO;
+        let mut guard = Guard::new(vec![vip(0)], crate::model::timing::SLOWEST, now);
+        let adds_address = [(); 2].map(|()| {
+            let release = (VipId(0), VipOrder::Release { drain: true });
+            guard.handle(GuardEvent::Orders(vec![release]), now);
+            let actions: Vec<_> = std::iter::from_fn(|| guard.next_action(now)).collect();
+            actions.contains(&GuardAction::AddAddresses(vec![VipIndex(0)]))
+        });
+        assert_eq!(adds_address, [true, false]);
     }
 
     #[test]
