@@ -7,7 +7,7 @@ use chinthe_core::Time;
 
 use crate::converged::converged;
 use crate::faults::Fault;
-use crate::machine::{Common, Node};
+use crate::machine::{Common, Machine, Node};
 use crate::trace::Trace;
 use crate::world::World;
 
@@ -372,4 +372,48 @@ fn an_old_holder_of_60_vips_waits_for_a_successor_that_needs_150_ms() {
         held(world, 0) == 60 || held(world, 1) > 0
     });
     assert_eq!(held(&world, 1), 0);
+}
+
+/// For how long no node has answered for the VIP.
+fn present_outage(world: &World) -> Duration {
+    let silence = |machine: &Machine| {
+        if machine.answers(0) {
+            return Duration::ZERO;
+        }
+        world.now.since(machine.kernel.silent_since(0))
+    };
+    world.machines.iter().map(silence).min().unwrap_or_default()
+}
+
+#[test]
+fn nodes_whose_kernels_are_too_slow_to_add_the_address_leave_the_vip_to_another_one() {
+    for (nodes, slow, majority) in [(3, 1, false), (5, 2, false), (3, 1, true), (5, 2, true)] {
+        for seed in 0..5 {
+            let common = Common {
+                damped: true,
+                ..Common::defaults(majority)
+            };
+            let mut world = cluster_with(nodes, seed, &common);
+            for machine in 1..=slow {
+                let delay = Duration::from_secs(2);
+                world.inject(&Fault::SlowKernel { machine, delay });
+            }
+            world.inject(&Fault::PowerOff(0));
+            // The slow nodes have the higher priorities, so they get more tries after growing delays.
+            let mut longest = Duration::ZERO;
+            for _ in 0..6000 {
+                world.run_to(world.now + STEP * 10);
+                longest = longest.max(present_outage(&world));
+            }
+            let for_grants = if majority {
+                world.timing.grant()
+            } else {
+                Duration::ZERO
+            };
+            // The dead holder costs no more time than a failed attempt.
+            let limit = (for_grants + Duration::from_millis(600)) * (slow as u32 + 1);
+            assert!(longest < limit, "{nodes} nodes, seed {seed}: {longest:?}");
+            assert_eq!(world.invariants.violations, []);
+        }
+    }
 }

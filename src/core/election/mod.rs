@@ -45,6 +45,8 @@ pub(crate) struct Election {
     /// The successor that has not acknowledged this node's resignation yet, and when this node
     /// resigned.
     unacknowledged: Option<(MemberId, Time)>,
+    /// The guard has not carried out this node's last attempt, and the VIP has had no holder since.
+    has_failed: bool,
     /// When [`update`](Self::update) is due even if nothing happens.
     deadline: Option<Time>,
     actions: Vec<ElectionAction>,
@@ -81,6 +83,13 @@ enum State {
 struct Attempt {
     claimed_at: Time,
     probe: Probe,
+}
+
+impl Attempt {
+    /// Whether the guard has not confirmed the first probe of this claim within `time`.
+    fn is_stalled(self, time: Duration, now: Time) -> bool {
+        self.probe == Probe::RequestedAt(self.claimed_at) && now >= self.claimed_at + time
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -159,7 +168,7 @@ impl Election {
             }
             // The guard hasn't confirmed the order in time. It may still have added the addresses,
             // so withdraw the claim only when the fence has surely closed (R7 of `PROTOCOL.md`).
-            (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => self.give_up(now),
+            (Acquiring { until, .. }, _) if now >= until + FENCE_MARGIN => self.fail(now),
             (state @ Acquiring { until, .. }, _) => {
                 self.state = state;
                 self.wake_at(until + FENCE_MARGIN);
@@ -197,6 +206,7 @@ impl Election {
         // deadline: the core decides again when a member falls silent.
         if situation.holder().is_some() {
             self.unacknowledged = None;
+            self.has_failed = false;
             return Backup(None);
         }
         // Wait while another member receives a holder, or while another node claims the VIP (R5 and
@@ -222,9 +232,11 @@ impl Election {
             let left_until = self
                 .unacknowledged
                 .and_then(|(id, at)| situation.left_to_successor_until(id, at));
-            vacancy
-                .slot_begins_at(free_at, situation)
-                .max(left_until.unwrap_or_default())
+            let mut slot_at = vacancy.slot_begins_at(free_at, situation);
+            if self.has_failed {
+                slot_at = slot_at + situation.time_for_other_candidates();
+            }
+            slot_at.max(left_until.unwrap_or_default())
         };
         if situation.now < begins_at {
             self.wake_at(begins_at);
@@ -243,6 +255,13 @@ impl Election {
     ) -> State {
         let now = situation.now;
         let half = situation.claim_time() / 2;
+        // Renewing this claim would keep the other candidates waiting for as long as the guard is busy.
+        if attempt.is_some_and(|attempt| attempt.is_stalled(half, now)) {
+            self.has_failed = true;
+            vacancy.postpone(now);
+            self.wake_at(now);
+            return Backup(Some(vacancy));
+        }
         // A hold is ordered only in the first half of a claim. After that, for example after a
         // process pause, claim anew and repeat the last probes (R7 of `PROTOCOL.md`).
         let mut attempt = attempt
@@ -309,6 +328,13 @@ impl Election {
             // another node's simultaneous claim can arrive (R18 of `PROTOCOL.md`).
             ProbeMethod::Timeout => Probe::DueAt(vacancy.count_probe(situation)),
         }
+    }
+
+    /// Ends an attempt whose order the guard has not carried out, and lets the other candidates go
+    /// first (R7 of `PROTOCOL.md`).
+    fn fail(&mut self, now: Time) {
+        self.has_failed = true;
+        self.give_up(now);
     }
 
     fn give_up(&mut self, now: Time) {
@@ -408,6 +434,7 @@ impl Election {
                     until: end,
                 };
                 self.last_holder = Some(situation.me);
+                self.has_failed = false;
                 self.report(VipState::Backup, cause, Some(phases), situation);
             }
             // The new end can be earlier: a new guard may have a shorter address lifetime.
@@ -434,7 +461,7 @@ impl Election {
                 let stays = cause == Cause::AddressRemoved && situation.own.ineligibility.is_none();
                 self.resign(stays.then_some(situation.me), cause, situation);
             }
-            Acquiring { .. } => self.give_up(situation.now),
+            Acquiring { .. } => self.fail(situation.now),
             Initialize | Backup(_) | Claiming(..) => {}
         }
     }

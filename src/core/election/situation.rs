@@ -136,6 +136,16 @@ impl Situation<'_> {
         is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
     }
 
+    /// By how much this node's slot is later after a failed attempt (R7 of `PROTOCOL.md`). With a
+    /// majority, the other candidates first have to wait until this node's grants have expired.
+    pub(super) fn time_for_other_candidates(&self) -> Duration {
+        if self.members.candidates(self.vip, self.now).next().is_none() {
+            return Duration::ZERO;
+        }
+        let for_grants = self.quorum.map_or(Duration::ZERO, |_| self.timing.grant());
+        for_grants + self.claim_time() / 2
+    }
+
     /// Whether a node of higher rank is ready to take the VIP, and only waits for another machine
     /// to stop answering its probes (R4 of `PROTOCOL.md`).
     pub(super) fn is_better_node_probing(&self) -> bool {
