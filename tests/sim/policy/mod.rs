@@ -18,9 +18,11 @@ mod oracle;
 mod setup;
 mod story;
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use self::cluster::Cluster;
+use self::facts::Record;
 use self::setup::Setup;
 use crate::random::Random;
 use crate::sweep::{from_environment, on_all_processors};
@@ -37,13 +39,31 @@ const fn milliseconds(count: u64) -> Duration {
     Duration::from_millis(count)
 }
 
-/// Plays one seed. Returns its first finding, and the set-up with the timeline that leads to it.
-fn run(seed: u64) -> Option<(String, String)> {
+/// The result of one seed.
+struct Outcome {
+    /// A hash of all moves and their times.
+    checksum: u64,
+    /// The first finding, and the set-up with the timeline that leads to it.
+    finding: Option<(String, String)>,
+}
+
+fn run(seed: u64) -> Outcome {
     let mut random = Random::new(seed);
     let setup = Setup::draw(&mut random);
     let story = story::draw(&setup, &mut random);
     let record = Cluster::new(&setup, random).play(story);
-    let (at, finding) = oracle::first_finding(&setup, &record)?;
+    let mut hasher = DefaultHasher::new();
+    for (at, text) in &record.timeline {
+        (at.as_nanos(), text).hash(&mut hasher);
+    }
+    Outcome {
+        checksum: hasher.finish(),
+        finding: describe_first_finding(seed, &setup, &record),
+    }
+}
+
+fn describe_first_finding(seed: u64, setup: &Setup, record: &Record) -> Option<(String, String)> {
+    let (at, finding) = oracle::first_finding(setup, record)?;
     let end = record.timeline.partition_point(|(time, _)| *time <= at);
     let length = from_environment("SIM_LINES").unwrap_or(16) as usize;
     let lines = record.timeline[end.saturating_sub(length)..end].iter();
@@ -57,7 +77,7 @@ fn run(seed: u64) -> Option<(String, String)> {
 #[test]
 fn the_seeds_of_earlier_findings_pass() {
     for seed in [466, 1904, 2103, 5614, 7378, 9119, 9129, 14485, 14928] {
-        assert_eq!(run(seed), None);
+        assert_eq!(run(seed).finding, None);
     }
 }
 
@@ -67,7 +87,12 @@ fn the_right_node_holds_each_vip_through_half_an_hour_of_faults() {
     let first = from_environment("SIM_FIRST").unwrap_or(0);
     let seeds: Vec<u64> = (first..first + count).collect();
     let results = on_all_processors(&seeds, |seed| run(*seed));
-    let findings: Vec<_> = results.into_iter().flatten().collect();
+    // Two versions of the program with the same behaviour print the same number.
+    let checksums = results.iter().map(|outcome| outcome.checksum);
+    let traces = checksums.fold(0_u64, |all, checksum| all.rotate_left(7) ^ checksum);
+    println!("{count} seeds of the policy: traces {traces:#018x}");
+    let findings = results.into_iter().filter_map(|outcome| outcome.finding);
+    let findings: Vec<_> = findings.collect();
     for (index, (summary, details)) in findings.iter().enumerate() {
         println!("{summary}");
         if index < DETAILED_FINDINGS {
