@@ -47,7 +47,7 @@ fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
 
 /// Adds a table, and removes it in the same transaction.
 fn try_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
-    let mut batch = table(&TableName::new("chinthe_trial"));
+    let mut batch = table(&TableName::new("chinthe_dry_run"));
     batch.add(Operation::RemoveTable, &Attributes::new());
     request(&open_socket(Some(NETFILTER), 0)?, &batch.encode())?
         .accepted()

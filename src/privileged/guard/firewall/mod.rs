@@ -191,7 +191,7 @@ impl Firewall {
     }
 
     pub(crate) async fn update_ring_rules(&mut self, guard: &mut Guard, interfaces: &Interfaces) {
-        self.report_trial();
+        self.report_dry_run();
         let tables = self.ring_tables(guard.vips(), interfaces);
         let keeper = &mut self.tables.keeper;
         let has_changed = self.ring_rules.set(tables, keeper);
@@ -205,10 +205,10 @@ impl Firewall {
         guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
-    /// Reports whether the kernel has accepted the trial installation of the ring's rules, as soon
+    /// Reports whether the kernel has accepted the dry run of the ring's rules, as soon
     /// as the result is known.
-    fn report_trial(&mut self) {
-        if let Some(result) = self.ring_rules.take_trial() {
+    fn report_dry_run(&mut self) {
+        if let Some(result) = self.ring_rules.take_dry_run() {
             self.reporter
                 .rejected(Part::Ring, "passing packets on", result.err());
         }
@@ -268,7 +268,7 @@ impl Firewall {
             }
             self.tables.keeper.repair_missed_changes();
         }
-        self.report_trial();
+        self.report_dry_run();
         self.ring_rules.read_dumps(guard);
         if let Some(error) = self.tables.report_results(&self.reporter) {
             self.handle_refused_ring(&error, guard);

@@ -284,8 +284,8 @@ pub(crate) fn example_table(name: &TableName) -> Batch {
 }
 
 /// Adds a table with all kinds of rules, and removes it in the same transaction.
-fn trial(family: Family) -> Batch {
-    let name = TableName::new("chinthe_trial");
+fn dry_run(family: Family) -> Batch {
+    let name = TableName::new("chinthe_dry_run");
     let mut batch = RingTables::example().table(&name, family, CHECK_LIFETIME);
     batch.add(Operation::RemoveTable, &Attributes::new());
     batch
@@ -302,9 +302,9 @@ pub(crate) struct RingRules {
     /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
     /// made and whether any left the host.
     dumps: Vec<(Family, [PendingReply; 2])>,
-    /// The answer to [`start_trial`](Self::start_trial), until it is read.
-    trial: Option<PendingReply>,
-    /// The trial has shown that the kernel refuses the rules that pass packets on.
+    /// The answer to [`start_dry_run`](Self::start_dry_run), until it is read.
+    dry_run: Option<PendingReply>,
+    /// The dry run has shown that the kernel refuses the rules that pass packets on.
     pub(crate) is_reduced: bool,
 }
 
@@ -315,27 +315,27 @@ impl RingRules {
             lifetime,
             installed: None,
             dumps: Vec::new(),
-            trial: None,
+            dry_run: None,
             is_reduced: false,
         }
     }
 
-    /// Starts a trial installation of the ring's rules, to see whether the kernel supports them.
+    /// Starts a dry run of the ring's rules, to see whether the kernel supports them.
     /// Does not wait. It runs at the guard's start, because loading the modules later would delay a
     /// takeover.
-    pub(crate) fn start_trial(&mut self, keeper: &Keeper) {
+    pub(crate) fn start_dry_run(&mut self, keeper: &Keeper) {
         // Try IPv6 separately and ignore the result: a kernel without IPv6 can still drain the IPv4
         // addresses.
-        keeper.requests.send(trial(Family::Ipv6).encode());
-        let needed = encode_together(&[Family::Arp, Family::Ipv4].map(trial));
-        self.trial = Some(keeper.requests.send(needed));
+        keeper.requests.send(dry_run(Family::Ipv6).encode());
+        let needed = encode_together(&[Family::Arp, Family::Ipv4].map(dry_run));
+        self.dry_run = Some(keeper.requests.send(needed));
     }
 
-    /// The result of the trial installation, as soon as the kernel has answered. It is returned
+    /// The result of the dry run, as soon as the kernel has answered. It is returned
     /// only once.
-    pub(crate) fn take_trial(&mut self) -> Option<io::Result<()>> {
-        let result = self.trial.as_mut()?.take()?;
-        self.trial = None;
+    pub(crate) fn take_dry_run(&mut self) -> Option<io::Result<()>> {
+        let result = self.dry_run.as_mut()?.take()?;
+        self.dry_run = None;
         self.is_reduced = result.is_err();
         Some(result.map(drop))
     }

@@ -82,7 +82,7 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
     };
     process.carry_out_actions().await;
     let keeper = &process.firewall.tables.keeper;
-    process.firewall.ring_rules.start_trial(keeper);
+    process.firewall.ring_rules.start_dry_run(keeper);
     if !inherits_holds && !process.has_ended {
         let _ = process.reporter.wait_for(keeper.flush().wait()).await;
     }
