@@ -45,7 +45,7 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         guard: Incarnation([guard; 16]),
         guard_runs: true,
         abilities: chinthe_core::Abilities::default(),
-        tests: Vec::new(),
+        indicators: Vec::new(),
         findings: chinthe_core::Findings::default(),
         hang_timeout: Duration::from_millis(250),
         vips: vec![],

@@ -317,8 +317,8 @@ impl Entry {
 mod tests {
     use super::*;
     use chinthe_core::{
-        Abilities, ConnectionList, Findings, Grant, Incarnation, LastSeen, ListenerState,
-        Listeners, PortId, RequestedAddress, Resignation, TcpConnection, TestId, TestReport,
+        Abilities, ConnectionList, Findings, Grant, Incarnation, IndicatorId, IndicatorReport,
+        LastSeen, ListenerState, Listeners, PortId, RequestedAddress, Resignation, TcpConnection,
         VoteRequest, Voters,
     };
     use proptest::prelude::*;
@@ -345,8 +345,8 @@ mod tests {
                 served_ports: [PortId(8)].into(),
                 is_busy: true,
             },
-            tests: vec![TestReport {
-                id: TestId(70_000),
+            indicators: vec![IndicatorReport {
+                id: IndicatorId(70_000),
                 verdict: Verdict::Down,
                 number: Some(-3),
                 age: 2_000_000,

@@ -225,7 +225,7 @@ impl Advertiser {
                 && vips.iter().all(|vip| vip.state() == VipState::Initialize),
             guard: self.guard,
             guard_runs: node.guard_runs,
-            tests: node.results.reports(now).collect(),
+            indicators: node.results.reports(now).collect(),
             abilities: node.paths.abilities.clone(),
             vips: vips
                 .iter()

@@ -35,13 +35,13 @@ use crate::guard::{GuardVip, Inherited, VipOrder};
 use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
-    AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, LinkState, Mac, MemberId,
-    Message, OverrideTarget, Overrides, Placement, Reason, ServiceId, Settings, Stamp, Test, Time,
-    Tracked, VipAdvertisement, VipId, VipState, hash,
+    AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, Indicator, LinkState,
+    Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason, ServiceId, Settings,
+    Stamp, Time, Tracked, VipAdvertisement, VipId, VipState, hash,
 };
 use crate::node::{Context, NodeState, Streak};
 use crate::paths;
-use crate::policy::{self, Contribution, NodeOrder, VipTests, group, placement};
+use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
 use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Service};
 use crate::vip::VipInstance;
 
@@ -102,24 +102,24 @@ impl Core {
             effects: Effects::default(),
             node,
         };
-        core.assign_tests(now);
+        core.assign_indicators(now);
         core
     }
 
-    /// Derives from the configuration which tests each VIP has.
-    fn assign_tests(&mut self, now: Time) {
+    /// Derives from the configuration which indicators each VIP has.
+    fn assign_indicators(&mut self, now: Time) {
         let settings = || self.vips.iter().map(VipInstance::settings);
-        let groups = VipTests::of_groups(settings(), &self.node.settings.services);
+        let groups = VipIndicators::of_groups(settings(), &self.node.settings.services);
         let faults = groups
             .values()
-            .flat_map(|tests| tests.faults.values().copied());
+            .flat_map(|indicators| indicators.faults.values().copied());
         let tracked = settings()
             .flat_map(|vip| &vip.track)
-            .map(|(tracked, _)| Test::from(*tracked));
-        self.node.results.set_tests(faults.chain(tracked), now);
+            .map(|(tracked, _)| Indicator::from(*tracked));
+        self.node.results.set_indicators(faults.chain(tracked), now);
         for vip in &mut self.vips {
-            let tests = &groups[&vip.settings().elected_as()];
-            vip.candidate.set_tests(Arc::clone(tests));
+            let indicators = &groups[&vip.settings().elected_as()];
+            vip.candidate.set_indicators(Arc::clone(indicators));
         }
         self.effects.wakes_all_vips = true;
     }
@@ -149,7 +149,7 @@ impl Core {
             self.node.members.forget_resignations(removed.id());
             self.needs_new_guard = true;
         }
-        self.assign_tests(now);
+        self.assign_indicators(now);
         self.retire_votes();
         self.orphans.find(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
@@ -593,7 +593,7 @@ impl Core {
         due
     }
 
-    /// Updates this node's results of the tests, before the VIPs at the positions `due` compare them.
+    /// Updates this node's results of the indicators, before the VIPs at the positions `due` compare them.
     fn update_results(&mut self, due: &[usize], has_news: bool, now: Time) {
         for index in due {
             let mut samples = Vec::new();
@@ -876,7 +876,7 @@ impl Core {
             .map(|own| own.settings().leader.unwrap_or(vip));
         leader
             .and_then(|leader| self.vip(leader))
-            .is_some_and(|vip| vip.candidate.path.fails_since.is_some())
+            .is_some_and(|vip| vip.candidate.path.is_failing())
     }
 
     /// This node's path checks.
@@ -888,8 +888,8 @@ impl Core {
     /// reports whether clients are served there.
     pub fn silent_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let candidates = self.vips.iter().map(|vip| &vip.candidate);
-        let silent = candidates.filter(|own| own.path.silent_since.is_some());
-        silent.flat_map(|own| own.tests.addresses.iter().copied())
+        let silent = candidates.filter(|own| own.path.is_silent());
+        silent.flat_map(|own| own.indicators.addresses.iter().copied())
     }
 
     /// Why an eligible node holds a VIP or doesn't, with the remaining time of its wait, or zero.
@@ -915,18 +915,18 @@ impl Core {
         Some((reason, Duration::from_secs(seconds.into())))
     }
 
-    /// The failed tests that are faults of a VIP on a node, as far as this node's file has them.
-    pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Test> {
+    /// The failed indicators that are faults of a VIP on a node, as far as this node's file has them.
+    pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Indicator> {
         let context = self.node.context(now);
         let fails = |id| match self.members().get(node) {
             Some(member) => Streak::of(member, id).is_some_and(Streak::fails),
             None => self.node.results.get(id, now).fails(),
         };
         let vips = self.vip(vip).into_iter();
-        let tests = vips.flat_map(|vip| vip.candidate.tests.failing_anywhere(&context));
-        tests
+        let indicators = vips.flat_map(|vip| vip.candidate.indicators.failing_anywhere(&context));
+        indicators
             .filter(|(id, _)| fails(*id))
-            .map(|(_, test)| test)
+            .map(|(_, indicator)| indicator)
             .collect()
     }
 
@@ -947,10 +947,10 @@ impl Core {
         let has_closed_port = paths.abilities.count_closed_ports() > 0;
         self.vips.iter().any(|vip| {
             let mut failed = vip.own_failures().iter();
-            vip.candidate.path.fails_since.is_some()
+            vip.candidate.path.is_failing()
                 || !vip.serving_nodes().is_empty() && paths.watches_clients() && has_closed_port
                 || vip.is_marked() && has_closed_port
-                || failed.any(|test| matches!(test, Test::Port(..)))
+                || failed.any(|indicator| matches!(indicator, Indicator::Port(..)))
         })
     }
 

@@ -51,12 +51,17 @@ impl Rank {
         tied.cmp(&other)
     }
 
-    /// This backup's rank for a comparison with the holder. If it `fails_check` that the holder
-    /// passes, fewer faults don't count: the check may tell the primary database from a replica.
+    pub(crate) fn has_fewer_faults_than(self, other: Self) -> bool {
+        self.faults.0 < other.faults.0
+    }
+
+    /// This backup's rank for a comparison with the holder. Fewer faults don't put it ahead of the
+    /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may tell
+    /// the primary database from a replica.
     #[must_use]
     pub(crate) fn beside_holder(mut self, holder: Self, fails_check: bool) -> Self {
-        if fails_check {
-            self.faults = self.faults.min(holder.faults);
+        if fails_check && self.has_fewer_faults_than(holder) {
+            self.faults = holder.faults;
         }
         self
     }

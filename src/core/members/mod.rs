@@ -36,7 +36,7 @@ pub(crate) use self::loss::Losses;
 
 use self::loss::MAX_LOSS;
 use crate::model::{
-    Advertisement, Holder, Incarnation, LastSeen, Mac, MemberId, TestReport, Time, Verdict,
+    Advertisement, Holder, Incarnation, IndicatorReport, LastSeen, Mac, MemberId, Time, Verdict,
     VipAdvertisement, VipId, VipState, Voters,
 };
 
@@ -810,7 +810,7 @@ impl Member {
         let new = &self.advertisement;
         let old = &before.advertisement;
         let [new_tests, old_tests] =
-            [new, old].map(|one| one.tests.iter().map(TestReport::without_ages));
+            [new, old].map(|one| one.indicators.iter().map(IndicatorReport::without_ages));
         let has_changed = (self.incarnation, self.address, self.confirmed_dead)
             != (before.incarnation, before.address, before.confirmed_dead)
             || (new.leaving, new.config) != (old.leaving, old.config)

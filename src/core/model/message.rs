@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{Cause, MemberId, PortId, Reason, TestReport, Verdict, VipId, VipState, Voters};
+use crate::model::{
+    Cause, IndicatorReport, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters,
+};
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
 pub(crate) const ADDRESS_OWNER: u8 = 255;
@@ -117,8 +119,8 @@ pub struct Advertisement {
     pub guard: Incarnation,
     /// The sender's guard process has started, so the sender can acquire a VIP at once.
     pub guard_runs: bool,
-    /// The sender's results of the tests that fail on any node, sorted by id.
-    pub tests: Vec<TestReport>,
+    /// The sender's results of the indicators that fail on any node, sorted by id.
+    pub indicators: Vec<IndicatorReport>,
     /// The sender's open ports and load.
     pub abilities: Abilities,
     /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
@@ -328,9 +330,9 @@ pub struct VipAdvertisement {
 /// How well a node suits a VIP; see `policy/POLICY.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Fitness {
-    /// The number of the VIP's tests that fail on the node, without tracked checks.
+    /// The number of the VIP's indicators that fail on the node, without tracked checks.
     pub faults: u8,
-    /// On a backup: how many marked ports none of these tests explains. Each is one more fault.
+    /// On a backup: how many marked ports none of these indicators explains. Each is one more fault.
     pub hidden_faults: u8,
     /// One of `faults` is not a fault of the holder.
     pub has_extra_fault: bool,

@@ -30,9 +30,9 @@ pub enum Reason {
     PreemptDelay,
     /// The node waits because it has lost the VIP repeatedly.
     BackOff,
-    /// The holder fails a test, and the next runs will show whether the node fails it, too.
+    /// The holder fails an indicator, and the next runs will show whether the node fails it, too.
     AwaitsProof,
-    /// The holder fails a test that has no result on the node.
+    /// The holder fails an indicator that has no result on the node.
     NoProof,
     /// The node has only just got the VIP's network back, or may be losing it.
     Recovering,

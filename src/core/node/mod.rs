@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::readiness::Readiness;
-pub(crate) use self::results::{Sample, Streak, TestResults};
+pub(crate) use self::results::{IndicatorResults, Sample, Streak};
 
 use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
@@ -75,7 +75,7 @@ pub(crate) struct NodeState {
     pub(crate) readiness: Readiness,
     pub(crate) transfers: TransferWait,
     pub(crate) paths: Paths,
-    pub(crate) results: TestResults,
+    pub(crate) results: IndicatorResults,
     /// The sequence number of the last advertisement.
     pub(crate) sequence: u64,
     /// When the fence closes, and the kernel starts to drop packets, for the first of the held
@@ -117,7 +117,7 @@ impl NodeState {
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
             transfers: TransferWait::default(),
             paths: Paths::default(),
-            results: TestResults::default(),
+            results: IndicatorResults::default(),
             sequence: 0,
             fence_closes_at: now,
             guard_runs: true,
@@ -227,7 +227,7 @@ impl NodeState {
     }
 
     /// The first moment after `time` at which all VIPs need a decision without an input: a member
-    /// has been silent for long enough, the fence closes, a test settles, or this node begins to vote or may
+    /// has been silent for long enough, the fence closes, an indicator settles, or this node begins to vote or may
     /// rebalance again.
     pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
         let timeouts = self

@@ -1,6 +1,6 @@
-//! This node's results of the tests by which the policy compares nodes, and since when it has them.
+//! This node's results of the indicators by which the policy compares nodes, and since when it has them.
 //!
-//! A node advertises a result only while the test fails on some node. So in a healthy cluster the
+//! A node advertises a result only while the indicator fails on some node. So in a healthy cluster the
 //! advertisements have none.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::event::{Effects, Output};
 use crate::members::{Member, Members};
-use crate::model::{Test, TestId, TestReport, Time, Verdict};
+use crate::model::{Indicator, IndicatorId, IndicatorReport, Time, Verdict};
 use crate::services::{CheckResult, Services};
 
 /// The most results that an advertisement has.
@@ -16,7 +16,7 @@ const MAX_REPORTS: usize = 1024;
 /// More than an advertisement usually needs to arrive.
 const MESSAGE_DELAY: Duration = Duration::from_millis(20);
 
-/// The time in which all runs of a test on one node have had the same result.
+/// The time in which all runs of an indicator on one node have had the same result.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Streak {
     pub(crate) result: CheckResult,
@@ -27,10 +27,10 @@ pub(crate) struct Streak {
 }
 
 impl Streak {
-    /// What a member advertises about a test. `None` if the test doesn't fail there, and the member
+    /// What a member advertises about an indicator. `None` if the indicator doesn't fail there, and the member
     /// hasn't learned that it fails elsewhere.
-    pub(crate) fn of(member: &Member, id: TestId) -> Option<Self> {
-        let reports = &member.advertisement().tests;
+    pub(crate) fn of(member: &Member, id: IndicatorId) -> Option<Self> {
+        let reports = &member.advertisement().indicators;
         let report = reports[reports.binary_search_by_key(&id, |report| report.id).ok()?];
         let time = |age: u32| member.advertised_at() - Duration::from_micros(age.into());
         Some(Self {
@@ -43,8 +43,8 @@ impl Streak {
         })
     }
 
-    /// Whether two nodes have had their results at the same time. A difference between them is then
-    /// no shared fault that one has noticed first.
+    /// The *proof*: whether each of two nodes has confirmed its result by a run that began after the
+    /// other one got its result. A difference is then no shared fault that one has noticed first.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.confirmed_at >= Some(other.since) && other.confirmed_at >= Some(self.since)
     }
@@ -54,10 +54,10 @@ impl Streak {
     }
 }
 
-/// The present result of a test.
+/// The present result of an indicator.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sample {
-    pub(crate) test: Test,
+    pub(crate) indicator: Indicator,
     pub(crate) result: CheckResult,
     /// See [`Streak::confirmed_at`].
     pub(crate) confirmed_at: Option<Time>,
@@ -66,32 +66,36 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    /// The result of a test that has no separate runs. `passes` is `None` if it is unknown.
-    pub(crate) fn continuous(test: Test, passes: Option<bool>, settling_time: Duration) -> Self {
+    /// The result of an indicator that has no separate runs. `passes` is `None` if it is unknown.
+    pub(crate) fn continuous(
+        indicator: Indicator,
+        passes: Option<bool>,
+        settling_time: Duration,
+    ) -> Self {
         Self {
-            test,
+            indicator,
             result: passes.into(),
             confirmed_at: passes.and(Some(Time::from_nanos(u64::MAX))),
             settling_time,
         }
     }
 
-    /// The result of a service or a check. `None` for the other tests.
-    fn of_runs(test: Test, services: &Services) -> Option<Self> {
-        let (result, confirmed_at, settling_time) = match test {
-            Test::Service(id) => {
+    /// The result of a service or a check. `None` for the other indicators.
+    fn of_runs(indicator: Indicator, services: &Services) -> Option<Self> {
+        let (result, confirmed_at, settling_time) = match indicator {
+            Indicator::Service(id) => {
                 let service = services.get(id)?;
                 let result = service.is_healthy().into();
                 (result, service.confirmed_at(), service.settling_time())
             }
-            Test::Check(id) => {
+            Indicator::Check(id) => {
                 let confirmed_at = services.checks.get(&id)?.confirmed_at;
                 (services.check_result(id), confirmed_at, Duration::ZERO)
             }
             _ => return None,
         };
         Some(Self {
-            test,
+            indicator,
             result,
             confirmed_at,
             settling_time,
@@ -113,10 +117,13 @@ impl Entry {
     }
 
     fn has_runs(&self) -> bool {
-        matches!(self.sample.test, Test::Service(_) | Test::Check(_))
+        matches!(
+            self.sample.indicator,
+            Indicator::Service(_) | Indicator::Check(_)
+        )
     }
 
-    /// Whether other nodes would be wrong to assume that this test is no disadvantage here.
+    /// Whether other nodes would be wrong to assume that this indicator is no disadvantage here.
     fn is_unusual(&self) -> bool {
         match self.sample.result.verdict {
             Verdict::Up => false,
@@ -126,34 +133,38 @@ impl Entry {
     }
 }
 
-/// The results of all tests of this node's VIPs.
+/// The results of all indicators of this node's VIPs.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TestResults {
-    entries: BTreeMap<TestId, Entry>,
-    /// The tests that fail on this node or on another one, sorted.
-    advertised: Vec<TestId>,
+pub(crate) struct IndicatorResults {
+    entries: BTreeMap<IndicatorId, Entry>,
+    /// The indicators that fail on this node or on another one, sorted.
+    advertised: Vec<IndicatorId>,
     /// The last reports without their ages, each with whether the requested run has ended.
-    summary: Vec<(TestReport, bool)>,
+    summary: Vec<(IndicatorReport, bool)>,
     has_changed: bool,
 }
 
-impl TestResults {
-    /// Replaces the list of tests. Known ones keep their results.
-    pub(crate) fn set_tests(&mut self, tests: impl Iterator<Item = Test>, now: Time) {
+impl IndicatorResults {
+    /// Replaces the list of indicators. Known ones keep their results.
+    pub(crate) fn set_indicators(
+        &mut self,
+        indicators: impl Iterator<Item = Indicator>,
+        now: Time,
+    ) {
         let before = std::mem::take(&mut self.entries);
-        for test in tests {
-            let entry = before.get(&test.id()).cloned().unwrap_or(Entry {
-                sample: Sample::continuous(test, None, Duration::ZERO),
+        for indicator in indicators {
+            let entry = before.get(&indicator.id()).cloned().unwrap_or(Entry {
+                sample: Sample::continuous(indicator, None, Duration::ZERO),
                 since: now,
                 requested_at: Time::ZERO,
             });
-            self.entries.insert(test.id(), entry);
+            self.entries.insert(indicator.id(), entry);
         }
         self.advertised.retain(|id| self.entries.contains_key(id));
     }
 
     pub(crate) fn record(&mut self, sample: Sample, now: Time) {
-        let Some(entry) = self.entries.get_mut(&sample.test.id()) else {
+        let Some(entry) = self.entries.get_mut(&sample.indicator.id()) else {
             return;
         };
         let before = std::mem::replace(&mut entry.sample, sample);
@@ -174,7 +185,7 @@ impl TestResults {
         now: Time,
         effects: &mut Effects,
     ) {
-        let sample = |entry: &Entry| Sample::of_runs(entry.sample.test, services);
+        let sample = |entry: &Entry| Sample::of_runs(entry.sample.indicator, services);
         let samples: Vec<Sample> = if has_news {
             self.entries.values().filter_map(sample).collect()
         } else {
@@ -199,15 +210,15 @@ impl TestResults {
 
     fn select_advertised(&mut self, members: &Members, now: Time) {
         let running = members.alive_or_suspect(now);
-        let reports = running.flat_map(|(_, member)| &member.advertisement().tests);
+        let reports = running.flat_map(|(_, member)| &member.advertisement().indicators);
         let failures = reports.filter(|report| report.verdict == Verdict::Down);
-        let failing: BTreeSet<TestId> = failures.map(|report| report.id).collect();
+        let failing: BTreeSet<IndicatorId> = failures.map(|report| report.id).collect();
         let entries = self.entries.iter();
         let selected = entries.filter(|(id, entry)| entry.is_unusual() || failing.contains(id));
         self.advertised = selected.map(|(id, _)| *id).take(MAX_REPORTS).collect();
     }
 
-    /// Runs a test once when another node has got a different result since this node's latest run.
+    /// Runs an indicator once when another node has got a different result since this node's latest run.
     fn request_runs(
         &mut self,
         services: &Services,
@@ -229,9 +240,9 @@ impl TestResults {
             let mut others = members.responsive(now);
             if others.any(|(_, member)| Streak::of(member, *id).is_some_and(needs_run)) {
                 entry.requested_at = now;
-                match own.test {
-                    Test::Check(check) => effects.push(Output::RunCheck { check }),
-                    Test::Service(service) => services.repeat_checks(service, effects),
+                match own.indicator {
+                    Indicator::Check(check) => effects.push(Output::RunCheck { check }),
+                    Indicator::Service(service) => services.repeat_checks(service, effects),
                     _ => {}
                 }
             }
@@ -242,13 +253,13 @@ impl TestResults {
         self.advertised.iter().map(|id| &self.entries[id])
     }
 
-    /// The tests that fail on some node. In all others the nodes are equal.
-    pub(crate) fn advertised(&self) -> &[TestId] {
+    /// The indicators that fail on some node. In all others the nodes are equal.
+    pub(crate) fn advertised(&self) -> &[IndicatorId] {
         &self.advertised
     }
 
-    /// This node's result. It is unknown for a test that no VIP has.
-    pub(crate) fn get(&self, id: TestId, now: Time) -> Streak {
+    /// This node's result. It is unknown for an indicator that no VIP has.
+    pub(crate) fn get(&self, id: IndicatorId, now: Time) -> Streak {
         let Some(entry) = self.entries.get(&id) else {
             return Streak::default();
         };
@@ -261,7 +272,7 @@ impl TestResults {
     }
 
     /// The results for this node's advertisement.
-    pub(crate) fn reports(&self, now: Time) -> impl Iterator<Item = TestReport> {
+    pub(crate) fn reports(&self, now: Time) -> impl Iterator<Item = IndicatorReport> {
         let age = move |at| u32::try_from(now.since(at).as_micros()).unwrap_or(u32::MAX);
         self.advertised.iter().map(move |id| {
             let streak = self.get(*id, now);
@@ -273,7 +284,7 @@ impl TestResults {
             } else {
                 Duration::ZERO
             };
-            TestReport {
+            IndicatorReport {
                 id: *id,
                 verdict: streak.result.verdict,
                 number: streak.result.number,

@@ -39,15 +39,22 @@ impl BackOff {
     /// Records the present holder. A new one means a loss for the one before, unless an operator
     /// has ordered the move.
     pub(super) fn record_holder(&mut self, holder: MemberId, is_ordered: bool, now: Time) {
-        let before = self.last_holder.replace(holder);
-        if let Some(loser) = before.filter(|id| *id != holder) {
-            let losses = self.losses.entry(loser).or_default();
-            losses.count = losses.count.saturating_add((!is_ordered).into());
-            losses.offers = 0;
-            losses.latest = now;
+        let Some(before) = self.last_holder.replace(holder) else {
+            return;
+        };
+        if before == holder {
+            return;
         }
+        let losses = self.losses.entry(before).or_default();
+        if !is_ordered {
+            losses.count = losses.count.saturating_add(1);
+        }
+        losses.offers = 0;
+        losses.latest = now;
     }
 
+    /// Records that this holder offers the VIP to a member. If that doesn't take the VIP, the next
+    /// offer waits.
     pub(super) fn record_hand_over(&mut self, to: MemberId, now: Time) {
         let losses = self.losses.entry(to).or_default();
         losses.offers = losses.offers.saturating_add(1);
@@ -73,19 +80,25 @@ impl BackOff {
         after_losses.max(doubled(FIRST_RETRY, losses.offers))
     }
 
-    /// When a member may be tried again that has failed the path checks, or hasn't taken the VIP.
+    /// When a speculative move may go to a member again.
     ///
-    /// `round` is how long the trials of the other nodes take. The back-off follows that time, so
+    /// A marked member is tried again after the round and then its back-off, 30 s at least. `round`
+    /// is how long the speculative moves to all other nodes take. The back-off follows that time, so
     /// that a program which needs more than the grace can start on the last node.
-    pub(super) fn next_trial(&self, member: MemberId, is_marked: bool, round: Duration) -> Time {
-        self.losses.get(&member).map_or(Time::ZERO, |losses| {
-            let delay = if is_marked {
-                round + self.delay(member).max(FIRST_DELAY)
-            } else {
-                doubled(FIRST_RETRY, losses.offers)
-            };
-            losses.latest + delay
-        })
+    pub(super) fn next_speculative_move(
+        &self,
+        member: MemberId,
+        is_marked: bool,
+        round: Duration,
+    ) -> Time {
+        let Some(losses) = self.losses.get(&member) else {
+            return Time::ZERO;
+        };
+        if is_marked {
+            losses.latest + round + self.delay(member).max(FIRST_DELAY)
+        } else {
+            losses.latest + doubled(FIRST_RETRY, losses.offers)
+        }
     }
 }
 

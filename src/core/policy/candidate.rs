@@ -1,7 +1,7 @@
-//! This node as a candidate for one VIP: whether it is eligible, its rank, and how the other nodes
-//! compare with it.
+//! This node as a candidate for one VIP: its faults, its priority and its rank. The methods about its
+//! eligibility are in `eligibility`, and those about the other candidates in `standings`.
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,30 +10,23 @@ use serde::{Deserialize, Serialize};
 
 use super::back_off::BackOff;
 use super::comparison::Comparison;
-use super::faults::{SETTLING_TIME, VipTests};
+use super::faults::{SETTLING_TIME, VipIndicators};
 use super::neighbours::Neighbours;
-use super::path::{PathPolicy, RESTART_TIME};
+use super::path::PathPolicy;
+use super::ports::RESTART_TIME;
 use super::priority::{
     Candidacy, Contribution, base_of_destination, contribution, effective_priority,
 };
+use super::standings::Standing;
 use crate::election::{self, Own, Rank};
 use crate::event::Output;
-use crate::guard::count_recent;
 use crate::members::{Advertising, Member};
 use crate::model::{
-    ADDRESS_OWNER, AdminState, Cause, Fitness, LinkState, Mac, MemberId, Placement, Reason, Stamp,
-    Test, Time, Tracked, Verdict, VipId, VipSettings, VipState, hash,
+    ADDRESS_OWNER, Cause, Fitness, Indicator, LinkState, Mac, MemberId, Placement, Stamp, Time,
+    Tracked, VipId, VipSettings, VipState, hash,
 };
 use crate::node::{Context, Sample};
-use crate::services::Service;
 
-/// How long a node isn't eligible after the kernel has refused the address, or another program has
-/// removed it repeatedly.
-const HOLD_DOWN: Duration = Duration::from_secs(30);
-/// If another program removes the address `MAX_REMOVALS` times within `REMOVAL_PERIOD`, it will do
-/// so again, so this node goes into hold-down.
-const MAX_REMOVALS: usize = 3;
-const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 /// How long after a `move` a hand-over counts as ordered. A later one is an ordinary return.
 const COMMAND_TIME: Duration = Duration::from_secs(10);
 
@@ -41,7 +34,7 @@ const COMMAND_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub(crate) settings: VipSettings,
-    pub(crate) tests: Arc<VipTests>,
+    pub(crate) indicators: Arc<VipIndicators>,
 
     // The following fields are derived by `update`.
     /// Why this node isn't eligible; `None` if it is.
@@ -55,7 +48,7 @@ pub(crate) struct Candidate {
     /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
     /// When the path checks of this node's ports have begun at the latest. An ineligible node has none.
-    checked_from: Time,
+    pub(super) checked_from: Time,
 
     // The following fields are recorded facts.
     /// The state of the VIP's interface; `None` until the guard has reported it.
@@ -74,43 +67,25 @@ pub(crate) struct Candidate {
     /// The stamp of the operator's latest `move`.
     move_stamp: Option<Stamp>,
     /// Until when that command replaces the delays of a return.
-    ordered_until: Time,
+    pub(super) ordered_until: Time,
     /// The hold-down: until when this node isn't eligible because it could not keep the addresses,
     /// and the cause.
-    hold_down: Option<(Time, Cause)>,
+    pub(super) hold_down: Option<(Time, Cause)>,
     /// When other programs lately removed the address from this node.
-    removals: Vec<Time>,
+    pub(super) removals: Vec<Time>,
     pub(super) back_off: BackOff,
 }
 
 /// What speaks against this node in the comparisons with all other eligible ones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disadvantage {
-    /// The tests that are proven to fail here and to pass on another node.
-    pub(crate) tests: Vec<Test>,
+    /// The indicators that are proven to fail here and to pass on another node.
+    pub(crate) indicators: Vec<Indicator>,
     /// Another node is proven to have fewer faults.
     pub(crate) has_more_faults: bool,
     /// Another node advertises fewer faults.
     pub(crate) may_have_more_faults: bool,
     awaits_proof: bool,
-}
-
-/// A candidate's place in the order beside the holder, and since when it has had that place.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Standing {
-    pub(super) lead: Lead,
-    pub(super) since: Time,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Lead {
-    Behind,
-    /// Only the holder's advantage in a tie separates the two nodes.
-    Equal,
-    Ahead,
-    /// The candidate is ahead, and passes a test that the holder fails. This has the cause for the
-    /// hand-over if the candidate has fewer faults.
-    Escape(Option<Cause>),
 }
 
 /// The state of a VIP's group on this node. A VIP without a group has the default.
@@ -141,18 +116,11 @@ pub(crate) struct SavedCandidate {
     back_off: BackOff,
 }
 
-/// A candidate that waits for a VIP, with the end and the reason of its delay.
-pub(crate) struct DelayedReturn {
-    pub(crate) member: MemberId,
-    pub(crate) until: Time,
-    pub(crate) reason: Reason,
-}
-
 impl Candidate {
     pub(crate) fn new(settings: VipSettings) -> Self {
         Self {
             settings,
-            tests: Arc::default(),
+            indicators: Arc::default(),
             ineligibility: Some(Cause::Ineligible),
             candidacy: Candidacy::new(1, [Contribution::Ineligible]),
             fitness: Fitness::default(),
@@ -178,15 +146,15 @@ impl Candidate {
         }
     }
 
-    /// Applies a new configuration. [`set_tests`](Self::set_tests) has to follow.
+    /// Applies a new configuration. [`set_indicators`](Self::set_indicators) has to follow.
     pub(crate) fn reload(&mut self, settings: VipSettings) {
         self.settings = settings;
         self.group = Group::default();
     }
 
-    pub(crate) fn set_tests(&mut self, tests: Arc<VipTests>) {
-        self.path.reload(&tests);
-        self.tests = tests;
+    pub(crate) fn set_indicators(&mut self, indicators: Arc<VipIndicators>) {
+        self.path.reload(&indicators);
+        self.indicators = indicators;
     }
 
     pub(crate) fn save(&self) -> SavedCandidate {
@@ -230,25 +198,32 @@ impl Candidate {
         }
         self.ordered_until = context.now + COMMAND_TIME;
         if to == Some(context.me) {
-            self.path.clear_marks();
+            // The operator has this node tried again.
+            self.path.marks.clear();
         }
     }
 
-    /// This node's results of the VIP's tests that have no separate runs. `term` is that of this
+    /// This node's results of the VIP's indicators that have no separate runs. `term` is that of this
     /// node's hold, if it has one.
     pub(crate) fn measure(&mut self, term: Option<u32>, context: &Context<'_>) -> Vec<Sample> {
         let vip = &self.settings;
         let mut samples = if self.follows_leader() {
+            // The leader measures the ports of the whole group.
             self.path = PathPolicy::default();
             Vec::new()
         } else {
-            self.path.measure(vip, &self.tests, term, context)
+            self.path.measure(vip, &self.indicators, term, context)
         };
-        let mut add = |test, passes| samples.push(Sample::continuous(test, passes, SETTLING_TIME));
-        add(Test::Gateway(vip.id), self.reaches_gateway);
+        let gateway = Indicator::Gateway(vip.id);
+        samples.push(Sample::continuous(
+            gateway,
+            self.reaches_gateway,
+            SETTLING_TIME,
+        ));
         for ip in &vip.addresses {
             let is_missing = context.node.paths.host.without_default_route.contains(ip);
-            add(Test::DefaultRoute(*ip), Some(!is_missing));
+            let route = Indicator::DefaultRoute(*ip);
+            samples.push(Sample::continuous(route, Some(!is_missing), SETTLING_TIME));
         }
         samples
     }
@@ -266,10 +241,11 @@ impl Candidate {
             VipState::Active => Some(context.me),
             VipState::Initialize | VipState::Backup => other_holder.map(|other| other.id),
         };
-        self.has_had_holder |= holder.is_some();
-        self.has_had_holder &= state != VipState::Initialize;
         if state == VipState::Initialize {
+            self.has_had_holder = false;
             self.checked_from = context.now + RESTART_TIME;
+        } else if holder.is_some() {
+            self.has_had_holder = true;
         }
         self.update_back_off(holder, context);
         let order = self.neighbours.update(&self.settings, context);
@@ -281,13 +257,14 @@ impl Candidate {
         order
     }
 
+    /// Counts a loss for the node that has held the VIP before `holder`, and ends old counts.
     fn update_back_off(&mut self, holder: Option<MemberId>, context: &Context<'_>) {
         let Context { now, members, .. } = *context;
         if let Some(holder) = holder {
             let is_ordered = self.is_ordered_to(holder, now);
             self.back_off.record_holder(holder, is_ordered, now);
         }
-        // An operator at work isn't a fault.
+        // The count ends with a clean stop or a drain: an operator at work isn't a fault.
         let is_in_service = |id| {
             let vip = members.advertised(id, self.settings.id);
             let cause = vip.and_then(|vip| vip.ineligibility);
@@ -296,68 +273,92 @@ impl Candidate {
         self.back_off.retain(is_in_service, now);
     }
 
+    /// The indicators in which this node and a member differ.
     pub(super) fn compare(&self, member: &Member, context: &Context<'_>) -> Comparison {
-        Comparison::new(&self.settings, &self.tests, member, context)
+        Comparison::new(&self.settings, &self.indicators, member, context)
     }
 
+    /// Collects what speaks against this node in the comparisons with all other eligible ones.
     fn update_disadvantage(&mut self, context: &Context<'_>) {
         let mut found = Disadvantage::default();
         for other in context.members.eligible(self.settings.id, context.now) {
             let comparison = self.compare(other.member, context);
-            found.has_more_faults |= comparison.has_more_faults();
-            found.may_have_more_faults |= context.node.has_same_file(other.member)
-                && comparison.own.faults > comparison.theirs.faults;
-            found.awaits_proof |= comparison.awaits_proof;
-            found.tests.extend(comparison.proven_faults);
-            found.tests.extend(comparison.proven_checks);
+            if comparison.has_more_faults() {
+                found.has_more_faults = true;
+            }
+            if context.node.has_same_file(other.member)
+                && comparison.own.faults > comparison.theirs.faults
+            {
+                found.may_have_more_faults = true;
+            }
+            if comparison.awaits_proof {
+                found.awaits_proof = true;
+            }
+            found.indicators.extend(comparison.proven_faults);
+            found.indicators.extend(comparison.proven_checks);
         }
-        found.tests.sort_unstable_by_key(|test| test.id());
-        found.tests.dedup();
+        found.indicators.sort_unstable_by_key(|one| one.id());
+        found.indicators.dedup();
         self.disadvantage = found;
     }
 
+    /// Derives what this node advertises about its faults, its priority and its readiness.
     fn update_fitness(
         &mut self,
         state: VipState,
         other_holder: Option<Advertising<'_>>,
         context: &Context<'_>,
     ) {
-        let Context { now, node, .. } = *context;
         let is_holder = state == VipState::Active;
-        let comparison = other_holder.map(|other| self.compare(other.member, context));
-        let comparison = comparison.unwrap_or_default();
-        // Such a fault can be why the path checks have failed, and its end can be measured.
-        let explains_mark = |test: &&Test| !matches!(test, Test::Port(..) | Test::Listener(_));
-        let explanation = comparison.proven_faults.iter().find(explains_mark);
-        self.path.explained_by = self.path.explained_by.or(explanation.map(|test| test.id()));
-        let faults = self.tests.failing_anywhere(context).filter(|(id, test)| {
-            let own = node.results.get(*id, now);
-            // A new guard reports each gateway as silent until it has answered.
-            let is_certain = own.confirmed_at.is_some() || !matches!(test, Test::Gateway(_));
-            own.fails() && is_certain
-        });
-        let hidden_faults = self
-            .path
-            .count_hidden_faults(&self.tests, context)
-            .max(self.group.hidden_faults);
+        let mut with_holder = Comparison::default();
+        let mut not_ready = None;
+        if let Some(holder) = other_holder {
+            with_holder = self.compare(holder.member, context);
+            not_ready = self.not_ready_reason(holder, context);
+        }
+        self.path.record_own_faults(&with_holder.proven_faults);
+        // A marked node keeps one fault for each such port only as a backup.
+        let hidden_faults = if is_holder {
+            0
+        } else {
+            let marks = &self.path.marks;
+            let own = marks.count_hidden_faults(&self.indicators, context);
+            own.max(self.group.hidden_faults)
+        };
         let points = self.contributions(context).map(|(_, part)| part.points());
-        let policy = self.settings.preempt_policy;
         self.fitness = Fitness {
-            faults: faults.take(u8::MAX.into()).count() as u8,
-            hidden_faults: if is_holder { 0 } else { hidden_faults },
-            has_extra_fault: comparison.own.faults > 0,
-            has_extra_failed_check: comparison.own.has_failed_check,
+            faults: self.count_faults(context),
+            hidden_faults,
+            has_extra_fault: with_holder.own.faults > 0,
+            has_extra_failed_check: with_holder.own.has_failed_check,
             base_priority: self.settings.base_priority,
             points: points.sum(),
             is_destination: self.moved_to == Some(context.me),
             is_partial: self.link == Some(LinkState::Partial) || self.group.is_partial,
             preempts: self.preempts(is_holder, context),
-            preempt_delay: policy.preempt_delay,
-            not_ready: other_holder.and_then(|holder| self.not_ready_reason(holder, context)),
+            preempt_delay: self.settings.preempt_policy.preempt_delay,
+            not_ready,
         };
     }
 
-    fn contributions<'a>(
+    /// How many faults of the VIP this node measures.
+    fn count_faults(&self, context: &Context<'_>) -> u8 {
+        let mut count: u8 = 0;
+        for (id, indicator) in self.indicators.failing_anywhere(context) {
+            let own = context.node.results.get(id, context.now);
+            if matches!(indicator, Indicator::Gateway(_)) && own.confirmed_at.is_none() {
+                // A new guard reports each gateway as silent until it has answered.
+                continue;
+            }
+            if own.fails() {
+                count = count.saturating_add(1);
+            }
+        }
+        count
+    }
+
+    /// What each tracked service and check contributes to this node's candidacy.
+    pub(super) fn contributions<'a>(
         &'a self,
         context: &Context<'a>,
     ) -> impl Iterator<Item = (Tracked, Contribution)> + use<'a> {
@@ -366,8 +367,9 @@ impl Candidate {
         track.map(|&(tracked, weight)| (tracked, contribution(tracked, weight, services)))
     }
 
-    /// This node's priority with some more points.
-    fn priority_with(&self, points: i32, context: &Context<'_>) -> u8 {
+    /// This node's priority plus weights, with `points` added. A `move` gives its destination the
+    /// highest configured base priority.
+    pub(super) fn priority_with(&self, points: i32, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
         let mut base = vip.base_priority;
         if self.fitness.is_destination {
@@ -376,86 +378,6 @@ impl Candidate {
             base = base_of_destination(base, bases.chain([vip.highest_priority]));
         }
         effective_priority(base, self.fitness.points + points)
-    }
-
-    fn update_candidacy(&mut self, is_holding: bool, context: &Context<'_>) {
-        let is_met = |(tracked, contribution)| {
-            contribution != Contribution::Ineligible
-                || is_holding && self.is_loss_undecided(tracked, context)
-        };
-        let eligible = self.contributions(context).all(is_met);
-        self.candidacy = Candidacy {
-            effective_priority: self.priority_with(0, context),
-            eligible,
-        };
-    }
-
-    /// Whether this holder can't tell yet if the other nodes have lost a service's backends, too.
-    /// It stays eligible meanwhile, because one failed connection of a client can be all that has
-    /// happened.
-    fn is_loss_undecided(&self, tracked: Tracked, context: &Context<'_>) -> bool {
-        let Context {
-            now, members, node, ..
-        } = *context;
-        let test = Test::from(tracked);
-        let own = node.results.get(test.id(), now);
-        let is_new = now < own.since + self.time_to_notice(context);
-        let mut candidates = members.candidates(self.settings.id, now);
-        matches!(tracked, Tracked::Service(_))
-            && !self.disadvantage.tests.contains(&test)
-            && (is_new || candidates.any(|other| node.has_same_file(other.member)))
-    }
-
-    /// How much later than another node this one can notice a change of the tracked backends.
-    fn time_to_notice(&self, context: &Context<'_>) -> Duration {
-        let services = context.node.services.tracked_by(&self.settings);
-        services
-            .map(Service::time_to_notice)
-            .max()
-            .unwrap_or_default()
-    }
-
-    fn update_standings(&mut self, is_holding: bool, context: &Context<'_>) {
-        let Context { now, members, .. } = *context;
-        let before = std::mem::take(&mut self.standings);
-        if !is_holding {
-            return;
-        }
-        for other in members.eligible(self.settings.id, now) {
-            let lead = self.lead_of(&other, context);
-            let unchanged = before
-                .get(&other.id)
-                .filter(|standing| standing.lead == lead);
-            let since = unchanged.map_or(now, |standing| standing.since);
-            self.standings.insert(other.id, Standing { lead, since });
-        }
-    }
-
-    /// Orders a candidate and this holder by their ranks, without the faults that they share, and
-    /// without this holder's failures that lack a proof.
-    fn lead_of(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
-        let comparison = self.compare(other.member, context);
-        let own = Rank {
-            faults: Reverse(u8::try_from(comparison.proven_faults.len()).unwrap_or(u8::MAX)),
-            effective_priority: self.priority_with(comparison.unproven_points, context),
-            ..self.rank(context)
-        };
-        let hidden_faults = other.vip.fitness.hidden_faults;
-        let theirs = Rank {
-            faults: Reverse(comparison.theirs.faults.saturating_add(hidden_faults)),
-            ..Rank::of(other)
-        };
-        let theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
-        let fault = comparison.proven_faults.first();
-        let failed_test = fault.or(comparison.proven_checks.first());
-        match (theirs.compare_merit(own), failed_test) {
-            (Ordering::Less, _) => Lead::Behind,
-            (Ordering::Equal, _) => Lead::Equal,
-            (Ordering::Greater, None) => Lead::Ahead,
-            (Ordering::Greater, Some(test)) => {
-                Lead::Escape((theirs.faults > own.faults).then(|| test.cause()))
-            }
-        }
     }
 
     /// How many tracked checks don't pass, if that decides about this node's share. A check without a
@@ -471,84 +393,6 @@ impl Candidate {
         failed.take(u8::MAX.into()).count() as u8
     }
 
-    /// Derives why this node isn't eligible, if it isn't. It uses the results of tracked services
-    /// and checks from the last [`update`](Self::update).
-    pub(crate) fn update_eligibility(&mut self, is_holding: bool, context: &Context<'_>) {
-        // A node of another version may hold the VIP. A holder keeps it, because that node may not.
-        let awaits_other_version = !is_holding && context.now < context.node.other_version_until;
-        self.ineligibility = self
-            .host_ineligibility(context)
-            .or(awaits_other_version.then_some(Cause::OtherVersion))
-            .or((!self.candidacy.eligible).then_some(Cause::Ineligible))
-            .or(self.hold_down_at(context.now).map(|(_, cause)| cause))
-            .or(self.group.has_ineligible_vip.then_some(Cause::Group));
-    }
-
-    /// Why the node or its interface can't have the VIP, apart from tracked services and checks.
-    /// The first reason that applies counts.
-    pub(super) fn host_ineligibility(&self, context: &Context<'_>) -> Option<Cause> {
-        let node = context.node;
-        let link = self.link.unwrap_or_default();
-        if node.settings.witness || node.becomes_witness || node.is_unlisted(context.now) {
-            Some(Cause::Ineligible)
-        } else if node.stop.is_some() {
-            Some(Cause::Shutdown)
-        } else if node.admin_state != AdminState::Ready {
-            Some(Cause::Drain)
-        } else if let Some(cause) = link.ineligibility() {
-            Some(cause)
-        } else if link == LinkState::Partial && self.can_another_have_all(context) {
-            // This node can have only some of the addresses, and another node can have all. If none
-            // could, it would stay eligible, because some are better than none.
-            Some(Cause::AddressRefused)
-        } else if self.neighbours.misses_clients() {
-            Some(Cause::ClientsUnreachable)
-        } else {
-            // The remaining reasons: the node is starting, doesn't listen, is checking its backends
-            // again, or has lost all peers and backends.
-            node.readiness.ineligibility()
-        }
-    }
-
-    /// Whether another eligible node can have all addresses of the VIP.
-    fn can_another_have_all(&self, context: &Context<'_>) -> bool {
-        let mut others = context.members.eligible(self.settings.id, context.now);
-        others.any(|other| other.member.is_responsive(context.now) && !other.vip.fitness.is_partial)
-    }
-
-    /// Whether this node may be losing the VIP's network, or has only just got it back.
-    fn is_unsteady(&self, context: &Context<'_>) -> bool {
-        let is_recent = |at| context.now < at + self.time_to_notice(context);
-        self.neighbours.is_unsteady() || self.link_returned_at.is_some_and(is_recent)
-    }
-
-    /// Why this backup's rank may still turn out to be worse than it looks.
-    fn not_ready_reason(&self, holder: Advertising<'_>, context: &Context<'_>) -> Option<Reason> {
-        let node = context.node;
-        let mut track = self.settings.track.iter();
-        // A closed port is a fault only if it is open elsewhere, so it needs the holder's result, too.
-        let abilities = &node.paths.abilities;
-        let awaits_check = abilities.awaits_check
-            || context.now < self.checked_from
-            || abilities.count_closed_ports() > 0
-                && holder.member.advertisement().abilities.awaits_check;
-        if self.is_unsteady(context) {
-            Some(Reason::Recovering)
-        } else if awaits_check && !self.tests.ports.is_empty() {
-            Some(Reason::PortUnchecked)
-        } else if track
-            .any(|(tracked, _)| node.services.result(*tracked).verdict == Verdict::Unknown)
-        {
-            Some(Reason::TrackUnchecked)
-        } else {
-            // A node that starts takes its first result as the verdict, so a former primary database
-            // would skip `rise`. And on a node that was cut off, a backup can be up again before
-            // the primary is.
-            let is_unconfirmed = node.services.has_unconfirmed_verdict(holder.id);
-            is_unconfirmed.then_some(Reason::BackendsUnconfirmed)
-        }
-    }
-
     /// Whether this node takes the VIP from a holder for its priority alone. An address owner does
     /// regardless of the options (RFC 9568 section 6.1).
     ///
@@ -556,15 +400,22 @@ impl Candidate {
     /// advertisements from before their contact, so it must not depend on the other one.
     fn preempts(&self, is_holder: bool, context: &Context<'_>) -> bool {
         let policy = &self.settings.preempt_policy;
-        let is_chosen = [self.moved_to, self.pinned_to()].contains(&Some(context.me));
-        let would_wait = || {
-            !policy.preempt_delay.is_zero()
-                || self.is_unsteady(context)
-                || context.node.services.has_failed_backend()
-        };
-        is_chosen
-            || self.settings.base_priority == ADDRESS_OWNER
-            || policy.preempt && !(is_holder && would_wait())
+        if self.moved_to == Some(context.me) || self.pinned_to() == Some(context.me) {
+            return true;
+        }
+        if self.settings.base_priority == ADDRESS_OWNER {
+            return true;
+        }
+        if !policy.preempt {
+            return false;
+        }
+        if !is_holder {
+            return true;
+        }
+        // A holder that would have to wait as a backup doesn't win a split brain by its priority.
+        policy.preempt_delay.is_zero()
+            && !self.is_recovering(context)
+            && !context.node.services.has_failed_backend()
     }
 
     /// What the election needs to know of this node.
@@ -580,6 +431,7 @@ impl Candidate {
         }
     }
 
+    /// This node's place in the order of the eligible nodes.
     pub(crate) fn rank(&self, context: &Context<'_>) -> Rank {
         let position = match self.settings.preempt_policy.placement {
             Placement::Address => 0,
@@ -606,18 +458,18 @@ impl Candidate {
             members,
             node,
         } = *context;
-        // A starting node has not measured its faults yet.
-        let faults = rank.faults;
-        let is_better = |other| {
-            Rank {
-                faults,
-                ..Rank::of(&other)
-            } > rank
-        };
-        !self.has_had_holder
-            && node.readiness.has_just_started(now)
-            && (members.starting(self.settings.id, now).any(is_better)
-                || members.has_unseen_node(me))
+        if self.has_had_holder || !node.readiness.has_just_started(now) {
+            return false;
+        }
+        if members.has_unseen_node(me) {
+            return true;
+        }
+        members.starting(self.settings.id, now).any(|other| {
+            let mut theirs = Rank::of(&other);
+            // A starting node has not measured its faults yet.
+            theirs.faults = rank.faults;
+            theirs > rank
+        })
     }
 
     pub(crate) fn begin_hold(&mut self) {
@@ -625,101 +477,15 @@ impl Candidate {
         self.path.begin_hold();
     }
 
-    /// Records that this holder hands the VIP to a node.
+    /// Records that this holder hands the VIP to a node. A missing listener leaves a mark, because a
+    /// backup may be unable to measure it.
     pub(crate) fn record_hand_over(&mut self, to: MemberId, context: &Context<'_>) {
         self.back_off.record_hand_over(to, context.now);
-        for test in &self.disadvantage.tests {
-            if let Test::Listener(address) = test {
-                self.path.mark_listener(*address);
+        for indicator in &self.disadvantage.indicators {
+            if let Indicator::Listener(address) = indicator {
+                self.path.marks.add_missing_listener(*address);
             }
         }
-    }
-
-    /// Whether an operator has just ordered a move to a node, or the return to the best one.
-    pub(super) fn is_ordered_to(&self, id: MemberId, now: Time) -> bool {
-        now < self.ordered_until && self.moved_to.is_none_or(|destination| destination == id)
-    }
-
-    /// Whether a candidate gets the VIP without a delay.
-    fn has_precedence(&self, other: &Advertising<'_>, now: Time) -> bool {
-        self.is_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER
-    }
-
-    /// Whether this holder would give the VIP to a better candidate without a failure of its own.
-    pub(super) fn may_return_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
-        // The end of a move names no node, so it doesn't excuse another file.
-        let may_differ = match self.moved_to {
-            Some(_) => self.has_precedence(other, context.now),
-            None => other.vip.effective_priority == ADDRESS_OWNER,
-        };
-        other.vip.fitness.preempts && (may_differ || context.node.has_same_file(other.member))
-    }
-
-    /// Until when and why the return to a candidate still waits, if it does.
-    pub(super) fn delay_of_return(
-        &self,
-        other: &Advertising<'_>,
-        now: Time,
-    ) -> Option<(Time, Reason)> {
-        let back_off = self.back_off.delay(other.id);
-        let preempt_delay = other.vip.fitness.preempt_delay;
-        let (delay, reason) = if self.settings.preempt_policy.damped && back_off > preempt_delay {
-            (back_off, Reason::BackOff)
-        } else {
-            (preempt_delay, Reason::PreemptDelay)
-        };
-        let until = self.standings.get(&other.id)?.since + delay;
-        (now < until && !self.has_precedence(other, now)).then_some((until, reason))
-    }
-
-    pub(super) fn lead(&self, id: MemberId) -> Lead {
-        self.standings
-            .get(&id)
-            .map_or(Lead::Behind, |standing| standing.lead)
-    }
-
-    /// The candidates that wait for the VIP.
-    pub(crate) fn delayed_returns<'a>(
-        &'a self,
-        context: &Context<'a>,
-    ) -> impl Iterator<Item = DelayedReturn> + use<'a> {
-        let context = *context;
-        let is_spread = self.settings.preempt_policy.placement == Placement::Spread;
-        let waiting = self.standings.iter().filter(move |(_, standing)| {
-            matches!(
-                (standing.lead, is_spread),
-                (Lead::Ahead, _) | (Lead::Equal, true)
-            )
-        });
-        waiting.filter_map(move |(id, _)| {
-            let other = context.members.advertising_of(*id, self.settings.id)?;
-            let (until, reason) = self.delay_of_return(&other, context.now)?;
-            self.may_return_to(&other, &context)
-                .then_some(DelayedReturn {
-                    member: *id,
-                    until,
-                    reason,
-                })
-        })
-    }
-
-    /// Records why the guard has lost the addresses, or could not add them. If that is likely to
-    /// happen again, this node goes into hold-down.
-    pub(crate) fn record_lost_addresses(&mut self, cause: Cause, now: Time) {
-        let will_repeat = match cause {
-            Cause::AddressRefused => true,
-            Cause::AddressRemoved => {
-                count_recent(&mut self.removals, REMOVAL_PERIOD, now) >= MAX_REMOVALS
-            }
-            _ => false,
-        };
-        if will_repeat {
-            self.hold_down = Some((now + HOLD_DOWN, cause));
-        }
-    }
-
-    pub(crate) fn hold_down_at(&self, now: Time) -> Option<(Time, Cause)> {
-        self.hold_down.filter(|(until, _)| now < *until)
     }
 
     pub(crate) fn priority(&self) -> u8 {
@@ -745,37 +511,39 @@ impl Candidate {
     /// Whether only an input or the [deadline](Self::deadline) can change this candidate, so that
     /// rounds may skip the VIP.
     pub(crate) fn is_stable(&self, context: &Context<'_>) -> bool {
-        let is_unmet = |(_, contribution)| contribution == Contribution::Ineligible;
-        let changes_with_time = [
-            self.candidacy.eligible && self.contributions(context).any(is_unmet),
-            self.disadvantage.awaits_proof,
-            self.neighbours.is_unsteady(),
-            !self.neighbours.is_stable(),
-            self.fitness.not_ready.is_some(),
-            self.path.fails_since.is_some(),
-        ];
-        !changes_with_time.contains(&true)
+        // A holder that lacks the backends of a required service stays eligible only for a while.
+        let mut contributions = self.contributions(context);
+        if self.candidacy.eligible && contributions.any(|(_, one)| one == Contribution::Ineligible)
+        {
+            return false;
+        }
+        !self.disadvantage.awaits_proof
+            && !self.neighbours.is_in_doubt()
+            && self.neighbours.is_stable()
+            && self.fitness.not_ready.is_none()
+            && !self.path.is_failing()
     }
 
     /// When [`update`](Self::update) or the holder's decision is due even if nothing happens.
     pub(crate) fn deadline(&self, context: &Context<'_>) -> Option<Time> {
-        let now = context.now;
-        let steady_at = self
-            .link_returned_at
-            .map(|at| at + self.time_to_notice(context));
-        let times = [
-            steady_at.filter(|at| now < *at),
-            self.hold_down_at(now).map(|(until, _)| until),
-            self.path.due_at(&self.tests).filter(|at| now < *at),
-            self.ineligibility
-                .is_none()
-                .then_some(self.checked_from)
-                .filter(|at| now < *at),
-            self.back_off.deadline(),
-            self.neighbours.deadline(),
+        let first_path_check = match self.ineligibility {
+            None => Some(self.checked_from),
+            Some(_) => None,
+        };
+        let ends_of_waits = [
+            self.link_recovered_at(context),
+            self.hold_down.map(|(until, _)| until),
+            self.path.grace_ends_at(&self.indicators),
+            first_path_check,
         ];
-        let returns = self.delayed_returns(context).map(|delay| delay.until);
-        times.into_iter().flatten().chain(returns).min()
+        ends_of_waits
+            .into_iter()
+            .flatten()
+            .filter(|at| context.now < *at)
+            .chain(self.back_off.deadline())
+            .chain(self.neighbours.deadline())
+            .chain(self.delayed_returns(context).map(|delay| delay.until))
+            .min()
     }
 }
 

@@ -1,12 +1,12 @@
-//! The tests of one VIP in which this node and another one differ.
+//! The indicators of one VIP in which this node and another one differ.
 //!
 //! A failure of this node counts only with a proof that the other one doesn't share it. A failure
 //! of the other node counts at once. So a doubt never moves a VIP.
 
-use super::faults::VipTests;
+use super::faults::VipIndicators;
 use super::priority::contribution;
 use crate::members::Member;
-use crate::model::{Test, Verdict, VipSettings};
+use crate::model::{Indicator, Verdict, VipSettings};
 use crate::node::{Context, Streak};
 use crate::services::CheckResult;
 
@@ -23,86 +23,135 @@ pub(super) struct Comparison {
     pub(super) theirs: Failures,
     /// This node's failures, with or without a proof.
     pub(super) own: Failures,
-    pub(super) proven_faults: Vec<Test>,
+    pub(super) proven_faults: Vec<Indicator>,
     /// The tracked checks and services that are proven to fail only on this node.
-    pub(super) proven_checks: Vec<Test>,
+    pub(super) proven_checks: Vec<Indicator>,
     /// The points that this node's priority lacks for differences without a proof.
     pub(super) unproven_points: i32,
     /// A run that is due will prove a difference, or end it.
     pub(super) awaits_proof: bool,
 }
 
+/// Whether a failure of this node counts against it in the comparison with another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Proof {
+    /// Both nodes have confirmed their different results.
+    Complete,
+    /// A run that is due will prove the difference, or end it.
+    Awaited,
+    /// The other node has no result to compare with.
+    Impossible,
+}
+
+impl Proof {
+    /// The state of the proof that only this node fails an indicator.
+    fn of(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
+        let Context { node, now, .. } = *context;
+        let Some(theirs) = Streak::of(member, indicator.id()) else {
+            // The member reports its result when it has received this node's failure. But another
+            // file may not have this indicator.
+            if node.has_same_file(member) {
+                return Self::Awaited;
+            }
+            return Self::Impossible;
+        };
+        // The drain of the last backend reaches the nodes at different times.
+        let has_other_drains =
+            matches!(indicator, Indicator::Service(_)) && node.has_other_drains_than(member);
+        if !has_other_drains && node.results.get(indicator.id(), now).overlaps(theirs) {
+            Self::Complete
+        } else if theirs.result.verdict == Verdict::Unknown {
+            Self::Impossible
+        } else {
+            Self::Awaited
+        }
+    }
+}
+
 impl Comparison {
+    /// Compares this node's results with those that a member advertises.
     pub(super) fn new(
         vip: &VipSettings,
-        tests: &VipTests,
+        indicators: &VipIndicators,
         member: &Member,
         context: &Context<'_>,
     ) -> Self {
         let mut comparison = Self::default();
-        if !context.node.results.advertised().is_empty() {
-            comparison.compare_faults(tests, member, context);
-            comparison.compare_tracked(vip, member, context);
+        if context.node.results.advertised().is_empty() {
+            // No indicator fails on any node.
+            return comparison;
         }
+        comparison.compare_faults(indicators, member, context);
+        comparison.compare_tracked(vip, member, context);
         comparison
     }
 
-    fn compare_faults(&mut self, tests: &VipTests, member: &Member, context: &Context<'_>) {
-        for (id, test) in tests.failing_anywhere(context) {
+    /// Counts the faults that only one of the two nodes has.
+    fn compare_faults(
+        &mut self,
+        indicators: &VipIndicators,
+        member: &Member,
+        context: &Context<'_>,
+    ) {
+        for (id, indicator) in indicators.failing_anywhere(context) {
             let fails_here = context.node.results.get(id, context.now).fails();
             let other_fails = Streak::of(member, id).is_some_and(Streak::fails);
-            match (fails_here, other_fails) {
-                (false, true) => self.theirs.faults = self.theirs.faults.saturating_add(1),
-                (true, false) => {
-                    self.own.faults = self.own.faults.saturating_add(1);
-                    if self.prove(test, member, context) {
-                        self.proven_faults.push(test);
-                    }
+            if other_fails && !fails_here {
+                self.theirs.faults = self.theirs.faults.saturating_add(1);
+            }
+            if fails_here && !other_fails {
+                self.own.faults = self.own.faults.saturating_add(1);
+                match Proof::of(indicator, member, context) {
+                    Proof::Complete => self.proven_faults.push(indicator),
+                    Proof::Awaited => self.awaits_proof = true,
+                    Proof::Impossible => {}
                 }
-                (true, true) | (false, false) => {}
             }
         }
     }
 
+    /// Finds the tracked checks and services that give this node fewer points than the member.
     fn compare_tracked(&mut self, vip: &VipSettings, member: &Member, context: &Context<'_>) {
         let services = &context.node.services;
         for &(tracked, weight) in &vip.track {
-            let test = Test::from(tracked);
+            let indicator = Indicator::from(tracked);
             let own = services.result(tracked);
-            let usual = CheckResult {
-                verdict: Verdict::Up,
-                number: own.number.and(Some(0)),
+            let theirs = match Streak::of(member, indicator.id()) {
+                Some(streak) => streak.result,
+                // A member advertises each failure, so it passes. A tracked file then contains 0.
+                None => CheckResult {
+                    verdict: Verdict::Up,
+                    number: own.number.map(|_| 0),
+                },
             };
-            let theirs = Streak::of(member, test.id()).map_or(usual, |streak| streak.result);
-            self.theirs.has_failed_check |= weight.is_failure(theirs) && !weight.is_failure(own);
-            self.own.has_failed_check |= weight.is_failure(own) && !weight.is_failure(theirs);
+            if weight.is_failure(theirs) && !weight.is_failure(own) {
+                self.theirs.has_failed_check = true;
+            }
+            if weight.is_failure(own) && !weight.is_failure(theirs) {
+                self.own.has_failed_check = true;
+            }
 
             let own_points = contribution(tracked, weight, services);
             let their_points = weight.apply(theirs);
             if own_points >= their_points {
                 continue;
             }
-            if !self.prove(test, member, context) {
+            let proof = Proof::of(indicator, member, context);
+            if proof == Proof::Awaited {
+                self.awaits_proof = true;
+            }
+            if proof != Proof::Complete {
                 self.unproven_points += their_points.points() - own_points.points();
             } else if weight.is_failure(own) {
-                self.proven_checks.push(test);
+                self.proven_checks.push(indicator);
             }
         }
     }
 
-    /// Returns whether the difference in a test is proven, and records if a proof may follow.
-    fn prove(&mut self, test: Test, member: &Member, context: &Context<'_>) -> bool {
-        let Context { node, now, .. } = *context;
-        let Some(theirs) = Streak::of(member, test.id()) else {
-            // Another file may not have this test.
-            self.awaits_proof |= node.has_same_file(member);
-            return false;
-        };
-        let has_other_drains =
-            matches!(test, Test::Service(_)) && node.has_other_drains_than(member);
-        let is_proven = !has_other_drains && node.results.get(test.id(), now).overlaps(theirs);
-        self.awaits_proof |= !is_proven && theirs.result.verdict != Verdict::Unknown;
-        is_proven
+    /// An indicator that is proven to fail only on this node. Faults come before tracked checks.
+    pub(super) fn first_proven_failure(&self) -> Option<Indicator> {
+        let fault = self.proven_faults.first();
+        fault.or(self.proven_checks.first()).copied()
     }
 
     /// Whether this node is proven to have more faults.

@@ -1,16 +1,17 @@
 //! The holder's decision to keep a VIP or to hand it over.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::candidate::{Candidate, Lead};
+use super::candidate::Candidate;
 use super::comparison::Failures;
+use super::standings::Lead;
 use crate::election::Rank;
 use crate::members::Advertising;
 use crate::model::{
-    ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, Test, VipAdvertisement,
-    VipState,
+    ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, Time, VipState,
 };
-use crate::node::{Context, Streak};
+use crate::node::Context;
 
 /// What the holder of a VIP does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +45,16 @@ pub(crate) fn decide(
     if own.follows_leader() {
         return choice.follow_leader();
     }
-    let decision = choice.escape().or_else(|| choice.try_another_node());
-    decision.unwrap_or_else(|| choice.give_back())
+    if let Some(decision) = choice.escape() {
+        return decision;
+    }
+    if let Some(decision) = choice.move_speculatively() {
+        return decision;
+    }
+    if let Some(decision) = choice.return_to_better_node() {
+        return decision;
+    }
+    choice.keep()
 }
 
 /// The inputs of a holder's choice among the candidates for its VIP.
@@ -57,83 +66,243 @@ struct Choice<'a> {
     context: &'a Context<'a>,
 }
 
+/// The moves, in the order in which the holder considers them.
 impl<'a> Choice<'a> {
-    /// Chooses the successor of a holder that isn't eligible.
+    /// A holder that isn't eligible hands the VIP over at once, to the first node.
     fn resign(&self, cause: Cause) -> Decision {
         // The advertisements can't show yet which nodes receive a new holder.
         let is_new = self.held_for < self.own.settings.advertisement_interval * 2;
         let may_receive = |other: &Advertising<'_>| is_new || self.receives_holder(other);
+        // A node that can take the VIP comes before a better one that can't.
         let first = self.alive().max_by_key(|other| {
-            (
-                !self.lacks_majority(other),
-                may_receive(other),
-                Rank::of(other),
-            )
+            let has_majority = !self.lacks_majority(other);
+            (has_majority, may_receive(other), Rank::of(other))
         });
         let Some(first) = first else {
             return Decision::HandOver(None, cause);
         };
         if cause == Cause::Drain {
             // A drained node still works, so it waits for the node that the command has judged.
-            return self.offer(&first, cause, self.unable_reason(&first));
+            return match self.why_unable(&first) {
+                Some(reason) => self.refuse(&first, reason),
+                None => hand_over(&first, cause),
+            };
         }
-        let ready = self.best(|other| may_receive(other) && self.unable_reason(other).is_none());
-        let successor = ready.unwrap_or(first).id;
-        Decision::HandOver(Some(successor), cause)
+        let able = self.best(|other| may_receive(other) && self.why_unable(other).is_none());
+        hand_over(&able.unwrap_or(first), cause)
     }
 
+    /// A VIP of a group goes to the node that holds the group's leader.
     fn follow_leader(&self) -> Decision {
         let Some(leader) = self.best(|other| self.own.pinned_to() == Some(other.id)) else {
             return Decision::Keep(None);
         };
-        // A node that doesn't advertise the pin would hand the VIP back at once.
-        let pending = (!leader.vip.pinned).then_some(Reason::Pending);
-        self.offer(
-            &leader,
-            Cause::Group,
-            self.not_ready_reason(&leader).or(pending),
-        )
+        if let Some(reason) = self.why_no_takeover(&leader) {
+            return self.refuse(&leader, reason);
+        }
+        if !leader.vip.pinned {
+            // A node that doesn't advertise the pin would hand the VIP back at once.
+            return self.refuse(&leader, Reason::Pending);
+        }
+        hand_over(&leader, Cause::Group)
     }
 
-    /// Leaves for a better node that passes a test that this holder fails.
+    /// The *escape*: the holder fails an indicator that a better node passes. No count limits this.
     fn escape(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
         let next = self.best(|other| {
-            self.cause_of_escape(other).is_some() && self.refusal_of_escape(other).is_none()
+            self.cause_of_escape(other).is_some() && self.why_not_ready(other).is_none()
         })?;
-        // The proof of a still better node is usually only a moment behind.
-        let may_wait = now < self.own.standings.get(&next.id)?.since + node.timing.hang_timeout;
-        let awaited = self.best(|other| self.awaits_proof(other));
-        let awaited = awaited.filter(|other| Rank::of(other) > Rank::of(&next));
-        let refusal = awaited.and(may_wait.then_some(Reason::BetterNodeExpected));
-        Some(self.offer(&next, self.cause_of_escape(&next)?, refusal))
+        // The proof of a still better node is usually only a moment behind. Without this wait the VIP
+        // would move twice.
+        let proven_at = self.own.standings.get(&next.id)?.since;
+        if now < proven_at + node.timing.hang_timeout
+            && let Some(awaited) = self.best(|other| self.awaits_proof(other))
+            && Rank::of(&awaited) > Rank::of(&next)
+        {
+            return Some(self.refuse(&next, Reason::BetterNodeExpected));
+        }
+        Some(hand_over(&next, self.cause_of_escape(&next)?))
     }
 
+    /// The cause of an escape to a candidate; `None` if the holder doesn't escape to that one.
     fn cause_of_escape(&self, other: &Advertising<'_>) -> Option<Cause> {
-        let Lead::Escape(fault) = self.own.lead(other.id) else {
-            return None;
-        };
-        fault.or(other
-            .vip
-            .fitness
-            .preempts
-            .then(|| Self::cause_of_return(other.vip)))
-    }
-
-    fn cause_of_return(theirs: &VipAdvertisement) -> Cause {
-        if theirs.fitness.is_destination {
-            Cause::Moved
-        } else {
-            Cause::Priority
+        match self.own.lead(other.id) {
+            Lead::Escape(Some(fault)) => Some(fault),
+            // `preempt = false` stops each move for which only the priority speaks.
+            Lead::Escape(None) if other.vip.fitness.preempts => Some(cause_of_preemption(other)),
+            Lead::Escape(None) | Lead::Ahead | Lead::Equal | Lead::Behind => None,
         }
     }
 
-    /// Why a candidate can't replace a failing holder now. Its verdicts on backends needn't agree
-    /// with those of such a holder.
-    fn refusal_of_escape(&self, other: &Advertising<'_>) -> Option<Reason> {
-        let not_ready = other.vip.fitness.not_ready;
-        let not_ready = not_ready.filter(|reason| *reason != Reason::BackendsUnconfirmed);
-        self.not_ready_reason(other).or(not_ready)
+    /// The *speculative move*: no checked port answers, and no client is served. The VIP goes to a
+    /// node that may work, although nothing shows that.
+    fn move_speculatively(&self) -> Option<Decision> {
+        let own = self.own;
+        if !own
+            .path
+            .needs_speculative_move(&own.indicators, self.context)
+        {
+            return None;
+        }
+        if own.priority() == ADDRESS_OWNER {
+            // An address owner would take the VIP back at once.
+            return None;
+        }
+        let next = self.next_node_to_try()?;
+        if let Some(reason) = self.why_not_ready(&next) {
+            return Some(self.refuse(&next, reason));
+        }
+        if self.awaits_proof(&next) {
+            // The candidate may only be the first to notice a repair of all nodes.
+            return Some(self.refuse(&next, Reason::AwaitsProof));
+        }
+        Some(hand_over(&next, Cause::PathFailed))
+    }
+
+    /// The destination of a speculative move: the first node without a mark, or else the marked one
+    /// that has waited longest.
+    fn next_node_to_try(&self) -> Option<Advertising<'a>> {
+        let is_due = |other: &Advertising<'_>| {
+            self.context.now >= self.next_speculative_move_to(other) && self.is_worth_trying(other)
+        };
+        if let Some(unmarked) = self.best(|other| !other.vip.is_marked && is_due(other)) {
+            return Some(unmarked);
+        }
+        self.alive().filter(is_due).max_by_key(|other| {
+            let due_at = self.next_speculative_move_to(other);
+            (Reverse(due_at), Rank::of(other))
+        })
+    }
+
+    /// When a speculative move may go to a candidate at the earliest.
+    fn next_speculative_move_to(&self, other: &Advertising<'_>) -> Time {
+        let own = self.own;
+        let round = own.path.grace(&own.indicators) * self.alive().count() as u32;
+        own.back_off
+            .next_speculative_move(other.id, other.vip.is_marked, round)
+    }
+
+    /// Whether a speculative move may go to a candidate, or skips it.
+    fn is_worth_trying(&self, other: &Advertising<'_>) -> bool {
+        let own = self.own;
+        if other.vip.is_marked && !own.path.has_answered {
+            // A marked node is tried again only if a port has ever answered. Otherwise the firewalls
+            // may stop only the checks.
+            return false;
+        }
+        if self.why_no_takeover(other).is_some() {
+            return false;
+        }
+        if own.compare(other.member, self.context).theirs != Failures::default() {
+            // The node has a fault or a failed tracked check that the holder doesn't have.
+            return false;
+        }
+        // A node with a fault at each port can't serve either.
+        let mut ports = own.indicators.ports.iter();
+        ports.any(|port| !port.fails_on(other.member))
+    }
+
+    /// The *return*: any other move to a better node, or for `placement`. An operator's `move` is a
+    /// return without a delay.
+    fn return_to_better_node(&self) -> Option<Decision> {
+        if let Some(destination) = self.best(|other| self.own.moved_to == Some(other.id))
+            && !destination.vip.fitness.is_destination
+        {
+            // Until the command reaches its destination, a third node can look like the best one.
+            return Some(self.refuse(&destination, Reason::Pending));
+        }
+        // A node that has to wait doesn't keep the VIP from the next one, unless an operator wants it there.
+        let due = self.best(|other| {
+            let is_ordered = self.own.is_ordered_to(other.id, self.context.now);
+            self.is_owed_return(other) && (is_ordered || self.why_return_waits(other).is_none())
+        });
+        let next = match due {
+            Some(due) => due,
+            None => self.best(|other| self.is_owed_return(other))?,
+        };
+        Some(match self.why_return_waits(&next) {
+            Some(reason) => self.refuse(&next, reason),
+            None => hand_over(&next, cause_of_preemption(&next)),
+        })
+    }
+
+    /// Whether a candidate gets a return, now or after a wait.
+    fn is_owed_return(&self, other: &Advertising<'_>) -> bool {
+        let is_better = match self.own.lead(other.id) {
+            Lead::Ahead => true,
+            Lead::Equal => self.rebalance_target == Some(other.id),
+            Lead::Behind | Lead::Escape(_) => false,
+        };
+        is_better && self.own.may_return_to(other, self.context)
+    }
+
+    /// Why the return to a candidate doesn't happen now; `None` if it does.
+    fn why_return_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
+        let Context { node, now, .. } = *self.context;
+        if self.own.is_ordered_to(other.id, now) {
+            return self.why_not_ready(other);
+        }
+        if let Some(delay) = self.own.delay_of_return(other, now) {
+            return Some(delay.reason);
+        }
+        if let Some(reason) = self.why_no_takeover(other) {
+            return Some(reason);
+        }
+        if let Some(reason) = other.vip.fitness.not_ready {
+            return Some(reason);
+        }
+        // A holder that has just started may not have received the best node yet.
+        if node.readiness.has_just_started(now) || self.expects_node_above(other) {
+            return Some(Reason::BetterNodeExpected);
+        }
+        None
+    }
+
+    /// Keeps the VIP. If an escape is only waiting for a proof or for its successor, the holder
+    /// advertises that.
+    fn keep(&self) -> Decision {
+        let waiting =
+            self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
+        let Some(waiting) = waiting else {
+            return Decision::Keep(None);
+        };
+        let own_rank = self.own.rank(self.context);
+        if Rank::of(&waiting).compare_merit(own_rank).is_le() {
+            // The proof would move nothing.
+            return Decision::Keep(None);
+        }
+        let reason = self.why_not_ready(&waiting).unwrap_or(Reason::AwaitsProof);
+        self.refuse(&waiting, reason)
+    }
+}
+
+/// What the moves need to know about the candidates.
+impl<'a> Choice<'a> {
+    /// The alive candidate with the highest rank, among those for which `accepts` is true.
+    fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
+        self.alive().filter(accepts).max_by_key(Rank::of)
+    }
+
+    /// The other nodes that are candidates for the VIP, and whose advertisements arrive in time.
+    fn alive(&self) -> impl Iterator<Item = Advertising<'a>> {
+        let Context { members, now, .. } = *self.context;
+        let candidates = members.candidates(self.own.settings.id, now);
+        candidates.filter(move |other| other.member.is_alive(now))
+    }
+
+    /// Keeps the VIP from a candidate, and advertises the reason with the rest of its delay.
+    fn refuse(&self, other: &Advertising<'_>, reason: Reason) -> Decision {
+        let now = self.context.now;
+        let seconds = match self.own.delay_of_return(other, now) {
+            Some(delay) if delay.reason == reason => delay.until.since(now).as_secs() + 1,
+            _ => 0,
+        };
+        Decision::Keep(Some(HandOverRefusal {
+            candidate: other.id,
+            reason,
+            seconds: u16::try_from(seconds).unwrap_or(u16::MAX),
+        }))
     }
 
     /// Whether a failure of this holder is about to be proven or refuted by a candidate.
@@ -141,139 +310,20 @@ impl<'a> Choice<'a> {
         self.own.compare(other.member, self.context).awaits_proof
     }
 
-    /// Gives a VIP that serves nothing to a node that may be better. An address owner doesn't,
-    /// because it would take the VIP back at once.
-    fn try_another_node(&self) -> Option<Decision> {
-        let own = self.own;
-        if !own.path.needs_trial(&own.tests, self.context) || own.priority() == ADDRESS_OWNER {
-            return None;
+    /// Why a candidate isn't ready to replace a failing holder. A successor has to be ready: it receives
+    /// the holder, would get the votes, and has results for its indicators.
+    fn why_not_ready(&self, other: &Advertising<'_>) -> Option<Reason> {
+        if let Some(reason) = self.why_no_takeover(other) {
+            return Some(reason);
         }
-        let now = self.context.now;
-        let round = own.path.grace(&own.tests) * self.alive().count() as u32;
-        let next_trial = |other: &Advertising<'_>| {
-            own.back_off
-                .next_trial(other.id, other.vip.is_marked, round)
-        };
-        let due = self
-            .alive()
-            .filter(|other| now >= next_trial(other) && self.is_worth_trial(other));
-        // First the nodes without a mark in their order, then the one that has waited longest.
-        let next = due.max_by_key(|other| {
-            let tried = other.vip.is_marked.then(|| next_trial(other));
-            (std::cmp::Reverse(tried), Rank::of(other))
-        })?;
-        // The candidate may only be the first to notice a repair of all nodes.
-        let unproven = self.awaits_proof(&next).then_some(Reason::AwaitsProof);
-        Some(self.offer(
-            &next,
-            Cause::PathFailed,
-            self.refusal_of_escape(&next).or(unproven),
-        ))
-    }
-
-    fn is_worth_trial(&self, other: &Advertising<'_>) -> bool {
-        let own = self.own;
-        let fails = |test: Test| Streak::of(other.member, test.id()).is_some_and(Streak::fails);
-        let mut ports = own.tests.ports.iter();
-        (!other.vip.is_marked || own.path.has_answered)
-            && self.not_ready_reason(other).is_none()
-            && own.compare(other.member, self.context).theirs == Failures::default()
-            && !ports.all(|port| port.tests().any(fails))
-    }
-
-    /// Hands the VIP to a better node whose wait is over, or else advertises what the first one
-    /// waits for.
-    fn give_back(&self) -> Decision {
-        let own = self.own;
-        // Until the command reaches its destination, a third node can look like the best one.
-        let uninformed =
-            self.best(|other| own.moved_to == Some(other.id) && !other.vip.fitness.is_destination);
-        if let Some(destination) = uninformed {
-            return self.offer(&destination, Cause::Moved, Some(Reason::Pending));
+        match other.vip.fitness.not_ready {
+            // The candidate's verdicts on backends needn't agree with those of a failing holder.
+            Some(Reason::BackendsUnconfirmed) => None,
+            reason => reason,
         }
-        let is_wanted = |other: &Advertising<'a>| {
-            let is_target = self.rebalance_target == Some(other.id);
-            let is_better = matches!(
-                (own.lead(other.id), is_target),
-                (Lead::Ahead, _) | (Lead::Equal, true)
-            );
-            is_better && own.may_return_to(other, self.context)
-        };
-        // A node that has to wait doesn't keep the VIP from the next one, unless an operator wants it there.
-        let is_due = |other: &Advertising<'a>| {
-            own.is_ordered_to(other.id, self.context.now) || self.refusal_of_return(other).is_none()
-        };
-        let wanted = self.alive().filter(is_wanted);
-        let next = wanted.max_by_key(|other| (is_due(other), Rank::of(other)));
-        if let Some(next) = next {
-            return self.offer(
-                &next,
-                Self::cause_of_return(next.vip),
-                self.refusal_of_return(&next),
-            );
-        }
-        let waiting =
-            self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
-        let own_rank = own.rank(self.context);
-        let waiting = waiting.filter(|other| Rank::of(other).compare_merit(own_rank).is_gt());
-        Decision::Keep(waiting.map(|other| {
-            HandOverRefusal {
-                candidate: other.id,
-                reason: self
-                    .refusal_of_escape(&other)
-                    .unwrap_or(Reason::AwaitsProof),
-                seconds: 0,
-            }
-        }))
     }
 
-    fn refusal_of_return(&self, other: &Advertising<'_>) -> Option<Reason> {
-        let Context { node, now, .. } = *self.context;
-        if self.own.is_ordered_to(other.id, now) {
-            return self.refusal_of_escape(other);
-        }
-        let delay = self.own.delay_of_return(other, now);
-        let expects_better = node.readiness.has_just_started(now) || self.expects_node_above(other);
-        delay
-            .map(|(_, reason)| reason)
-            .or(self.not_ready_reason(other))
-            .or(other.vip.fitness.not_ready)
-            .or(expects_better.then_some(Reason::BetterNodeExpected))
-    }
-
-    /// The alive candidate with the highest rank, among those for which `accepts` is true.
-    fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
-        self.alive().filter(accepts).max_by_key(Rank::of)
-    }
-
-    fn alive(&self) -> impl Iterator<Item = Advertising<'a>> {
-        let Context { members, now, .. } = *self.context;
-        let candidates = members.candidates(self.own.settings.id, now);
-        candidates.filter(move |other| other.member.is_alive(now))
-    }
-
-    fn offer(
-        &self,
-        other: &Advertising<'_>,
-        cause: Cause,
-        hand_over_refusal: Option<Reason>,
-    ) -> Decision {
-        let Some(reason) = hand_over_refusal else {
-            return Decision::HandOver(Some(other.id), cause);
-        };
-        let now = self.context.now;
-        let delay = self.own.delay_of_return(other, now);
-        let delay = delay.filter(|(_, of_delay)| *of_delay == reason);
-        let seconds = delay.map_or(0, |(until, _)| {
-            u16::try_from(until.since(now).as_secs() + 1).unwrap_or(u16::MAX)
-        });
-        Decision::Keep(Some(HandOverRefusal {
-            candidate: other.id,
-            reason,
-            seconds,
-        }))
-    }
-
+    /// Whether a candidate advertises that it receives this node's present hold.
     fn receives_holder(&self, other: &Advertising<'_>) -> bool {
         let hold = Holder {
             member: self.context.me,
@@ -283,23 +333,25 @@ impl<'a> Choice<'a> {
     }
 
     /// Why a candidate would not acquire the VIP at once, with all its connections.
-    fn not_ready_reason(&self, other: &Advertising<'_>) -> Option<Reason> {
+    fn why_no_takeover(&self, other: &Advertising<'_>) -> Option<Reason> {
         if self.receives_holder(other) {
-            self.unable_reason(other)
+            self.why_unable(other)
         } else {
             Some(Reason::HolderNotReceived)
         }
     }
 
-    /// The same for a candidate that receives this holder's resignation.
-    fn unable_reason(&self, other: &Advertising<'_>) -> Option<Reason> {
+    /// Why a candidate could not acquire the VIP at once even if it received this holder's resignation.
+    fn why_unable(&self, other: &Advertising<'_>) -> Option<Reason> {
         let node = self.context.node;
         if !other.member.advertisement().guard_runs {
             Some(Reason::GuardStarting)
         } else if node.transfers.is_sending_to(other.member) {
             Some(Reason::ConnectionSync)
+        } else if self.lacks_majority(other) {
+            Some(Reason::NoMajority)
         } else {
-            self.lacks_majority(other).then_some(Reason::NoMajority)
+            None
         }
     }
 
@@ -320,28 +372,47 @@ impl<'a> Choice<'a> {
         // itself, and of this node.
         let connected = members.connected_to(id, member, now).chain([(id, member)]);
         let voting = connected.filter(|(_, voter)| voter.advertisement().can_vote);
-        let votes = voting.map(|(id, voter)| (id, voter.voters()));
-        let can_send_vote = node.can_vote && member.has_unicast_with(me);
-        let own_vote = can_send_vote.then_some((me, own_list));
-        !member.voters().would_elect(id, votes.chain(own_vote))
+        let mut votes: Vec<_> = voting.map(|(id, voter)| (id, voter.voters())).collect();
+        if node.can_vote && member.has_unicast_with(me) {
+            votes.push((me, own_list));
+        }
+        !member.voters().would_elect(id, votes.into_iter())
     }
 
     /// Whether a better member than `successor` would soon take the VIP from it, so that the VIP
-    /// would move twice. Such a member is late, awaits its proof, or may not know of this node's new hold.
+    /// would move twice.
     fn expects_node_above(&self, successor: &Advertising<'_>) -> bool {
         let Context {
             members, node, now, ..
         } = *self.context;
-        let is_new = self.held_for < node.timing.hang_timeout;
-        let mut others = members.advertising(self.own.settings.id);
-        others.any(|other| {
-            let is_above = (other.vip.state == VipState::Backup || other.vip.starting)
-                && Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
-            let is_late = is_new || !other.member.is_alive(now);
-            let is_expected = || {
-                self.awaits_proof(&other) || is_late && self.own.may_return_to(&other, self.context)
-            };
-            is_above && other.member.is_present(now) && is_expected()
-        })
+        for other in members.advertising(self.own.settings.id) {
+            let is_contender = other.vip.state == VipState::Backup || other.vip.starting;
+            let is_above = Rank::of(&other).compare_merit(Rank::of(successor)).is_gt();
+            if !is_contender || !is_above || !other.member.is_present(now) {
+                continue;
+            }
+            if self.awaits_proof(&other) {
+                return true;
+            }
+            // The member's advertisements are late, or it may not have received this new hold yet.
+            let is_late = !other.member.is_alive(now) || self.held_for < node.timing.hang_timeout;
+            if is_late && self.own.may_return_to(&other, self.context) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+fn hand_over(successor: &Advertising<'_>, cause: Cause) -> Decision {
+    Decision::HandOver(Some(successor.id), cause)
+}
+
+/// The cause of a move for which only the priority speaks.
+fn cause_of_preemption(successor: &Advertising<'_>) -> Cause {
+    if successor.vip.fitness.is_destination {
+        Cause::Moved
+    } else {
+        Cause::Priority
     }
 }

@@ -1,12 +1,15 @@
-//! The tests whose failure is a fault of a VIP. They follow from the configuration.
+//! The indicators whose failure is a fault of a VIP. They follow from the configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::model::{PortId, ServiceId, ServiceSettings, Test, TestId, Tracked, VipId, VipSettings};
-use crate::node::Context;
+use crate::members::Member;
+use crate::model::{
+    Indicator, IndicatorId, PortId, ServiceId, ServiceSettings, Tracked, VipId, VipSettings,
+};
+use crate::node::{Context, Streak};
 use crate::paths::own_port;
 
 /// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port
@@ -26,22 +29,44 @@ pub(super) struct Port {
 }
 
 impl Port {
-    pub(super) fn tests(&self) -> impl Iterator<Item = Test> + use<> {
-        let path = self
-            .own_id
-            .and(Some(Test::Port(self.service, self.address)));
-        let listener = self
-            .service
-            .is_none()
-            .then_some(Test::Listener(self.address));
-        path.into_iter().chain(listener)
+    /// Whether the port is one of `local_ports`, so that a local program serves it.
+    pub(super) fn is_local(&self) -> bool {
+        self.service.is_none()
+    }
+
+    pub(super) fn has_path_checks(&self) -> bool {
+        self.own_id.is_some()
+    }
+
+    /// The indicators *port* and *listener*, as far as this port has them.
+    fn indicators(&self) -> Vec<Indicator> {
+        let mut indicators = Vec::new();
+        if self.has_path_checks() {
+            indicators.push(Indicator::Port(self.service, self.address));
+        }
+        if self.is_local() {
+            indicators.push(Indicator::Listener(self.address));
+        }
+        indicators
+    }
+
+    /// Whether the port is closed on this node, or lacks its listener.
+    pub(super) fn fails_here(&self, context: &Context<'_>) -> bool {
+        let mut indicators = self.indicators().into_iter();
+        indicators.any(|one| context.node.results.get(one.id(), context.now).fails())
+    }
+
+    /// Whether a member advertises that the port is closed, or lacks its listener.
+    pub(super) fn fails_on(&self, member: &Member) -> bool {
+        let mut indicators = self.indicators().into_iter();
+        indicators.any(|one| Streak::of(member, one.id()).is_some_and(Streak::fails))
     }
 }
 
-/// The tests of one VIP, or of all VIPs of a group.
+/// The indicators of one VIP, or of all VIPs of a group.
 #[derive(Debug, Default)]
-pub(crate) struct VipTests {
-    pub(crate) faults: BTreeMap<TestId, Test>,
+pub(crate) struct VipIndicators {
+    pub(crate) faults: BTreeMap<IndicatorId, Indicator>,
     pub(crate) addresses: Vec<IpAddr>,
     pub(super) ports: Vec<Port>,
     /// A `notify` command or a router has to act before clients arrive at a new holder.
@@ -49,8 +74,9 @@ pub(crate) struct VipTests {
     pub(super) has_notify: bool,
 }
 
-impl VipTests {
-    /// The tests of each group, by the id of its leader, and of each VIP without a group.
+impl VipIndicators {
+    /// The indicators of each group, by the id of its leader, and of each VIP without a group. A group
+    /// has the faults of all its VIPs.
     pub(crate) fn of_groups<'a>(
         vips: impl Iterator<Item = &'a VipSettings>,
         services: &[ServiceSettings],
@@ -61,12 +87,16 @@ impl VipTests {
             group.add_vip(vip);
             group.add_ports(vip, services);
         }
-        let shared = groups.into_iter().map(|(id, tests)| (id, Arc::new(tests)));
+        let shared = groups
+            .into_iter()
+            .map(|(id, indicators)| (id, Arc::new(indicators)));
         shared.collect()
     }
 
-    fn add(&mut self, tests: impl IntoIterator<Item = Test>) {
-        let with_ids = tests.into_iter().map(|test| (test.id(), test));
+    fn add(&mut self, indicators: impl IntoIterator<Item = Indicator>) {
+        let with_ids = indicators
+            .into_iter()
+            .map(|indicator| (indicator.id(), indicator));
         self.faults.extend(with_ids);
     }
 
@@ -74,21 +104,22 @@ impl VipTests {
         self.addresses.extend(&vip.addresses);
         self.has_notify |= vip.has_notify;
         self.moves_externally |= vip.has_notify || vip.is_routed;
-        self.add([Test::Gateway(vip.id)]);
-        self.add(vip.services.iter().copied().map(Test::Service));
+        self.add([Indicator::Gateway(vip.id)]);
+        self.add(vip.services.iter().copied().map(Indicator::Service));
         if vip.is_all_active {
-            self.add(vip.addresses.iter().copied().map(Test::DefaultRoute));
+            self.add(vip.addresses.iter().copied().map(Indicator::DefaultRoute));
         }
-        // A failed check takes a node's share. But the holder of a routed VIP always announces the
-        // route, so it has to hand over to lose its share.
+        // Where a router spreads the clients of `local_ports`, a failed tracked check is a fault, too.
+        // It takes a backup's share. But the holder always announces the route, so it has to hand the
+        // VIP over to lose its share.
         let checks_are_faults = vip.is_routed && vip.spreads_local_ports();
         for (tracked, weight) in &vip.track {
-            let test = Test::from(*tracked);
+            let indicator = Indicator::from(*tracked);
             if weight.reverse {
-                // The operator wants the VIP where this test fails.
-                self.faults.remove(&test.id());
+                // The operator wants the VIP where this indicator fails.
+                self.faults.remove(&indicator.id());
             } else if checks_are_faults && matches!(tracked, Tracked::Check(_)) {
-                self.add([test]);
+                self.add([indicator]);
             }
         }
     }
@@ -128,17 +159,17 @@ impl VipTests {
             id: PortId::new(service.unwrap_or_default(), address),
             own_id,
         };
-        self.add(port.tests());
+        self.add(port.indicators());
         self.ports.push(port);
     }
 
-    /// The tests of this VIP that fail on some node.
+    /// The indicators of this VIP that fail on some node.
     pub(crate) fn failing_anywhere<'a>(
         &'a self,
         context: &Context<'a>,
-    ) -> impl Iterator<Item = (TestId, Test)> + use<'a> {
+    ) -> impl Iterator<Item = (IndicatorId, Indicator)> + use<'a> {
         let advertised = context.node.results.advertised();
-        let own = self.faults.iter().map(|(id, test)| (*id, *test));
+        let own = self.faults.iter().map(|(id, indicator)| (*id, *indicator));
         own.filter(move |(id, _)| advertised.binary_search(id).is_ok())
     }
 }

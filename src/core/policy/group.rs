@@ -23,12 +23,16 @@ pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Co
         let group = groups.entry(vip.settings.leader).or_default();
         // A VIP that a reload has just added has no state of its interface yet. That must not make
         // the node ineligible for the rest of the group.
-        let has_ineligible_vip = vip.link.is_some() && vip.host_ineligibility(context).is_some();
-        group.has_ineligible_vip |= has_ineligible_vip || vip.hold_down_at(context.now).is_some();
-        group.is_partial |= vip.link == Some(LinkState::Partial);
+        let is_host_ineligible = vip.link.is_some() && vip.host_ineligibility(context).is_some();
+        if is_host_ineligible || vip.hold_down_at(context.now).is_some() {
+            group.has_ineligible_vip = true;
+        }
+        if vip.link == Some(LinkState::Partial) {
+            group.is_partial = true;
+        }
         if !vip.follows_leader() {
             group.holder = *holder;
-            group.hidden_faults = vip.path.count_hidden_faults(&vip.tests, context);
+            group.hidden_faults = vip.path.marks.count_hidden_faults(&vip.indicators, context);
         }
     }
     for (vip, _) in vips {

@@ -8,13 +8,17 @@
 //! | module | contents |
 //! |---|---|
 //! | `priority` | the weights of tracked services and checks |
-//! | `faults` | which tests are faults of a VIP |
-//! | `path` | the tests of ports and listeners, and the mark of a holder that has failed them |
-//! | `comparison` | the tests in which two nodes differ, and whether that is proven |
+//! | `faults` | which indicators are faults of a VIP |
+//! | `ports` | the indicators *listener* and *port* |
+//! | `marks` | the marks of a node that has failed the path checks through the VIP |
+//! | `path` | these path checks: the holder's grace, and when marks begin and end |
+//! | `comparison` | the indicators in which two nodes differ, and the proof |
 //! | `back_off` | how long a node waits that has lost the VIP repeatedly |
 //! | `neighbours` | whether this node is connected to the VIP's network |
-//! | `candidate` | this node's eligibility and rank |
-//! | `decision` | the holder's decision |
+//! | `candidate` | this node's faults, priority and rank |
+//! | `eligibility` | whether this node is eligible, and ready to be a successor |
+//! | `standings` | which candidates are better than the holder, and the delay of a return |
+//! | `decision` | the holder's moves: escape, speculative move and return |
 //! | `placement` | the distribution of VIPs over equal nodes |
 //! | `group` | VIPs that are held by the same node |
 //! | `order` | what the order means for operators: spares, `move` and `explain` |
@@ -23,17 +27,21 @@ mod back_off;
 mod candidate;
 mod comparison;
 mod decision;
+mod eligibility;
 mod faults;
 pub(crate) mod group;
+mod marks;
 mod neighbours;
 mod order;
 mod path;
 pub(crate) mod placement;
+mod ports;
 mod priority;
+mod standings;
 
 pub(crate) use self::candidate::{Candidate, SavedCandidate};
 pub(crate) use self::decision::{Decision, decide};
-pub(crate) use self::faults::VipTests;
+pub(crate) use self::faults::VipIndicators;
 pub use self::order::{MoveRefusal, NodeOrder, Shortage};
 pub(crate) use self::order::{ShareRank, reason_of};
 pub(crate) use self::priority::contribution;

@@ -145,7 +145,7 @@ impl Neighbours {
     }
 
     /// Whether this node may be losing the VIP's network.
-    pub(super) fn is_unsteady(&self) -> bool {
+    pub(super) fn is_in_doubt(&self) -> bool {
         self.debounce.is_other_better()
     }
 }

@@ -112,6 +112,9 @@ impl<'a> NodeOrder<'a> {
     }
 
     /// Whether the VIP would be served as well as now if the nodes in `without` were switched off.
+    ///
+    /// The *spare* is the next node in the order. It counts if it has the holder's file, and no fault
+    /// and no failed tracked check that the holder doesn't have.
     pub fn would_serve(&self, vip: VipId, without: &[MemberId]) -> Result<(), Shortage> {
         let next = self.next(vip, without)?;
         let Some(holder) = self.holder(vip) else {
@@ -236,8 +239,8 @@ impl<'a> NodeOrder<'a> {
         self.remaining(without)
             .flat_map(|node| &node.vips)
             .any(|vip| {
-                (vip.state, vip.fitness.not_ready)
-                    == (VipState::Backup, Some(Reason::PortUnchecked))
+                vip.state == VipState::Backup
+                    && vip.fitness.not_ready == Some(Reason::PortUnchecked)
             })
     }
 
@@ -253,8 +256,10 @@ impl<'a> NodeOrder<'a> {
             let vip = entry(node, vip)?;
             let rank = Rank::advertised(vip, *self.addresses.get(&id)?);
             // A resignation makes a node look ineligible until its next advertisement, but names no cause.
-            let is_eligible = vip.state != VipState::Initialize || vip.ineligibility.is_none();
-            is_eligible.then_some(Eligible {
+            if vip.state == VipState::Initialize && vip.ineligibility.is_some() {
+                return None;
+            }
+            Some(Eligible {
                 id,
                 node,
                 vip,
@@ -294,19 +299,28 @@ pub(crate) fn reason_of(
     // The address only breaks ties between backups.
     let [own, theirs] = [vip, holder].map(|vip| Rank::advertised(vip, IpAddr::from([0; 4])));
     let counted = own.beside_holder(theirs, vip.fitness.has_extra_failed_check);
-    let faults = counted.faults.cmp(&theirs.faults);
-    let priority = own.effective_priority.cmp(&theirs.effective_priority);
-    let reason = match (counted.compare_merit(theirs), faults, priority) {
-        (Ordering::Less | Ordering::Equal, ..) if counted != own => Reason::CheckFailed,
-        (Ordering::Less, Ordering::Less, _) => Reason::MoreFaults,
-        (Ordering::Less, _, Ordering::Less) => Reason::LowerPriority,
-        (Ordering::Less, ..) => Reason::MovedElsewhere,
-        (Ordering::Equal, ..) => Reason::EqualPriority,
-        (_, Ordering::Equal, _) if !vip.fitness.preempts => Reason::NoPreempt,
-        _ if !has_same_file => Reason::OtherFile,
-        _ if refusal.is_some() => Reason::NotFirst,
-        (_, Ordering::Greater, _) => Reason::NoProof,
-        _ => Reason::Pending,
+    let reason = match counted.compare_merit(theirs) {
+        // The node has fewer faults, but they don't count.
+        Ordering::Less | Ordering::Equal if counted != own => Reason::CheckFailed,
+        Ordering::Less if theirs.has_fewer_faults_than(counted) => Reason::MoreFaults,
+        Ordering::Less if own.effective_priority < theirs.effective_priority => {
+            Reason::LowerPriority
+        }
+        Ordering::Less => Reason::MovedElsewhere,
+        Ordering::Equal => Reason::EqualPriority,
+        Ordering::Greater => {
+            if counted.faults == theirs.faults && !vip.fitness.preempts {
+                Reason::NoPreempt
+            } else if !has_same_file {
+                Reason::OtherFile
+            } else if refusal.is_some() {
+                Reason::NotFirst
+            } else if counted.has_fewer_faults_than(theirs) {
+                Reason::NoProof
+            } else {
+                Reason::Pending
+            }
+        }
     };
     (reason, 0)
 }

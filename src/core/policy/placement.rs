@@ -5,7 +5,8 @@
 //! node matters: the node with the most gives one at a time to the node with the fewest, until the
 //! numbers differ by at most one.
 
-use super::candidate::{Candidate, Lead, position};
+use super::candidate::{Candidate, position};
+use super::standings::Lead;
 use crate::election::Election;
 use crate::members::Member;
 use crate::model::{MemberId, VipId, VipState};
@@ -87,12 +88,12 @@ pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(V
     };
     let all: Vec<Share> = members.alive(now).map(share_of).collect();
     held.iter().find_map(|vip| {
-        let shares = all.iter().filter_map(|share| {
-            let is_equal = vip.lead(share.member) == Lead::Equal;
-            is_equal.then(|| Share {
-                preempts: can_move_to(vip, share.member, context),
-                ..*share
-            })
+        let equal = all
+            .iter()
+            .filter(|share| vip.lead(share.member) == Lead::Equal);
+        let shares = equal.map(|share| Share {
+            preempts: can_move_to(vip, share.member, context),
+            ..*share
         });
         let target = receiver(giver, &shares.collect::<Vec<_>>())?;
         // Of all VIPs that can move to the target, choose the one whose own order of nodes ranks
@@ -113,10 +114,12 @@ fn has_or_claims(member: &Member, vip: VipId) -> bool {
         .is_some_and(|vip| vip.state == VipState::Active || vip.claims)
 }
 
+/// Whether this holder may give a VIP to an equal node now. That is a return, with the same waits.
 fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool {
     let other = context.members.advertising_of(target, vip.settings.id);
     other.is_some_and(|other| {
-        (vip.lead(target), other.vip.fitness.not_ready) == (Lead::Equal, None)
+        vip.lead(target) == Lead::Equal
+            && other.vip.fitness.not_ready.is_none()
             && vip.may_return_to(&other, context)
             && vip.delay_of_return(&other, context.now).is_none()
     })

@@ -29,8 +29,8 @@ use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
 use crate::members::suspect_after;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
-    Cause, HandOverRefusal, Holder, LinkState, Mac, MemberId, Message, Resignation, Test, Time,
-    Verdict, VipAdvertisement, VipId, VipSettings, VipState,
+    Cause, HandOverRefusal, Holder, Indicator, LinkState, Mac, MemberId, Message, Resignation,
+    Time, Verdict, VipAdvertisement, VipId, VipSettings, VipState,
 };
 use crate::node::{Context, Sample};
 use crate::policy::{self, Candidacy, Candidate, Decision, SavedCandidate};
@@ -238,7 +238,7 @@ impl VipInstance {
         }
     }
 
-    /// This node's results of the VIP's tests that have no separate runs.
+    /// This node's results of the VIP's indicators that have no separate runs.
     pub(crate) fn measure(&mut self, context: &Context<'_>) -> Vec<Sample> {
         let term = self.is_holding().then_some(self.term());
         self.candidate.measure(term, context)
@@ -646,9 +646,9 @@ impl VipInstance {
         vip.drains() && (self.ring_view.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
-    /// The VIP's tests that are proven to fail on this node and to pass on another eligible one.
-    pub fn own_failures(&self) -> &[Test] {
-        &self.candidate.disadvantage.tests
+    /// The VIP's indicators that are proven to fail on this node and to pass on another eligible one.
+    pub fn own_failures(&self) -> &[Indicator] {
+        &self.candidate.disadvantage.indicators
     }
 
     fn role(&self, context: &Context<'_>) -> RingRole {
@@ -704,7 +704,9 @@ impl VipInstance {
         if self.has_notify() || !self.is_marked() {
             return Vec::new();
         }
-        self.candidate.path.marked_listeners(&self.candidate.tests)
+        self.candidate
+            .path
+            .marked_listeners(&self.candidate.indicators)
     }
 
     /// Whether this node is in hold-down: it isn't eligible for a while, because it could not keep
@@ -791,7 +793,7 @@ impl VipInstance {
             (
                 candidate.neighbours.neighbour.is_some(),
                 candidate.path.is_marked(),
-                candidate.disadvantage.tests.len(),
+                candidate.disadvantage.indicators.len(),
             ),
         )
     }

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Cause, CheckResult, Contribution, Core, MemberId, MemberState, Quorum, Rank, Reason, Test,
+    Cause, CheckResult, Contribution, Core, Indicator, MemberId, MemberState, Quorum, Rank, Reason,
     Time, Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
@@ -341,19 +341,19 @@ impl Explainer<'_> {
 }
 
 /// Puts the first few faults of a node into words.
-pub(crate) fn describe_faults(faults: &[Test], config: &Config) -> Vec<String> {
+pub(crate) fn describe_faults(faults: &[Indicator], config: &Config) -> Vec<String> {
     const MOST_NAMED: usize = 4;
-    let describe = |test: &Test| {
-        Some(match *test {
-            Test::Gateway(_) => "its gateway doesn't answer".to_owned(),
-            Test::DefaultRoute(_) => "it has no default route".to_owned(),
-            Test::Listener(address) => format!("no program listens at {address}"),
-            Test::Port(_, address) => format!("port {} is closed", address.port()),
-            Test::Service(id) => {
+    let describe = |indicator: &Indicator| {
+        Some(match *indicator {
+            Indicator::Gateway(_) => "its gateway doesn't answer".to_owned(),
+            Indicator::DefaultRoute(_) => "it has no default route".to_owned(),
+            Indicator::Listener(address) => format!("no program listens at {address}"),
+            Indicator::Port(_, address) => format!("port {} is closed", address.port()),
+            Indicator::Service(id) => {
                 let service = config.services.iter().find(|service| service.id == id)?;
                 format!("`{}` has no usable backend", service.name)
             }
-            Test::Check(id) => {
+            Indicator::Check(id) => {
                 let check = config.checks.iter().find(|check| check.id == id)?;
                 format!("the check `{}` fails", check.name)
             }

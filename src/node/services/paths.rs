@@ -14,7 +14,7 @@ use chinthe_config::{self as config, Active, Announce, Config, Transport};
 use chinthe_core::paths::{
     Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
 };
-use chinthe_core::{Core, Holder, Input, ListenerState, PortId, ServiceId, Test, Time, VipId};
+use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, ServiceId, Time, VipId};
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_privileged::probes::{last_served, tcp_listeners};
@@ -252,15 +252,17 @@ impl Paths {
             }
             // A closed port is reported by the node that checks it. Backends and checks have
             // problems of their own.
-            let lost = vip.lost_listeners().into_iter().map(Test::Listener);
-            let unproven = lost.filter(|test| !vip.own_failures().contains(test));
-            let tests = vip.own_failures().iter().copied().chain(unproven);
-            let own = tests.filter_map(|test| match test {
-                Test::Gateway(id) if id == vip.id() => Some(PathFault::Gateway { vip: name() }),
-                Test::DefaultRoute(ip) if vip.addresses().contains(&ip) => {
+            let lost = vip.lost_listeners().into_iter().map(Indicator::Listener);
+            let unproven = lost.filter(|listener| !vip.own_failures().contains(listener));
+            let failures = vip.own_failures().iter().copied().chain(unproven);
+            let own = failures.filter_map(|indicator| match indicator {
+                Indicator::Gateway(id) if id == vip.id() => {
+                    Some(PathFault::Gateway { vip: name() })
+                }
+                Indicator::DefaultRoute(ip) if vip.addresses().contains(&ip) => {
                     Some(PathFault::DefaultRoute { vip: name() })
                 }
-                Test::Listener(address) if vip.addresses().contains(&address.ip()) => {
+                Indicator::Listener(address) if vip.addresses().contains(&address.ip()) => {
                     Some(PathFault::NoListener {
                         vip: name(),
                         address,

@@ -229,7 +229,7 @@ fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
     });
     assert!(!has_moved);
 
-    lab.wait_for("the trial of ha2", WAIT_TIMEOUT * 2, || {
+    lab.wait_for("the speculative move to ha2", WAIT_TIMEOUT * 2, || {
         cluster::has_vip(ha2.machine())
     })?;
     await_problem(

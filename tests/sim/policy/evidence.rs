@@ -10,7 +10,7 @@ use chinthe_core::Time;
 
 use super::facts::{Condition, Facts, Record};
 use super::seconds;
-use super::setup::{Firewall, Group, OWNER, Server, Setup, Test};
+use super::setup::{Firewall, Group, Indicator, OWNER, Server, Setup};
 use super::story::{LENGTH, START};
 
 /// The longest time between two moments.
@@ -22,7 +22,7 @@ const PORT_TIME: Duration = seconds(16);
 /// How long a program that `notify` starts may take to listen.
 const NOTIFY_GRACE: Duration = seconds(30);
 
-/// The result that a test has on a node, once the node has had the time to measure it.
+/// The result that an indicator has on a node, once the node has had the time to measure it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reading {
     Passes,
@@ -38,11 +38,11 @@ pub(super) struct Moment<'a> {
     pub(super) at: Time,
     pub(super) facts: &'a Facts,
     pub(super) holder: Option<usize>,
-    /// By node, and then in the order of the tests.
+    /// By node, and then in the order of the indicators.
     readings: Vec<Vec<Reading>>,
     /// The nodes and ports that have failed in a hold, and are closed at all own addresses. The mark
     /// of such a port counts, and the closed port of another node doesn't.
-    blind_marks: Vec<(usize, Test)>,
+    blind_marks: Vec<(usize, Indicator)>,
     /// For each node: whether it can hold the VIPs; `None` if that is unsure.
     eligible: Vec<Option<bool>>,
 }
@@ -50,7 +50,7 @@ pub(super) struct Moment<'a> {
 pub(super) struct Evidence<'a> {
     setup: &'a Setup,
     group: &'a Group,
-    tests: Vec<Test>,
+    indicators: Vec<Indicator>,
     pub(super) moments: Vec<Moment<'a>>,
     /// The time after which each change has been noticed, and has had its effect.
     pub(super) settling_time: Duration,
@@ -65,13 +65,13 @@ pub(super) enum Certainty {
     Surely,
 }
 
-/// The tests that fail on two nodes.
+/// The indicators that fail on two nodes.
 #[derive(Default)]
 pub(super) struct Failures {
-    pub(super) challenger: Vec<Test>,
-    pub(super) holder: Vec<Test>,
-    /// The tests that may pass on both nodes. That matters where a priority is at its limit.
-    pub(super) doubtful: Vec<Test>,
+    pub(super) challenger: Vec<Indicator>,
+    pub(super) holder: Vec<Indicator>,
+    /// The indicators that may pass on both nodes. That matters where a priority is at its limit.
+    pub(super) doubtful: Vec<Indicator>,
     /// A tracked check or service fails only on the challenger, which may thus be a replica.
     pub(super) is_replica: bool,
 }
@@ -86,31 +86,32 @@ struct PortHistory {
 
 impl<'a> Evidence<'a> {
     pub(super) fn new(setup: &'a Setup, group: &'a Group, record: &'a Record) -> Self {
-        let tracked = group.track.iter().map(|(test, _)| *test);
-        let mut tests: Vec<Test> = tracked.filter(|test| test.is_check()).collect();
+        let tracked = group.track.iter().map(|(indicator, _)| *indicator);
+        let mut indicators: Vec<Indicator> =
+            tracked.filter(|indicator| indicator.is_check()).collect();
         // Each VIP of a group counts its gateway and its ports.
         for vip in &group.vips {
-            tests.push(Test::Gateway);
-            tests.extend(setup.ports_of(&[*vip]).map(Test::Port));
+            indicators.push(Indicator::Gateway);
+            indicators.extend(setup.ports_of(&[*vip]).map(Indicator::Port));
         }
         for port in setup.ports_of(&group.vips) {
-            tests.push(if setup.is_service(port) {
-                Test::Service(port)
+            indicators.push(if setup.is_service(port) {
+                Indicator::Service(port)
             } else {
-                Test::Listener(port)
+                Indicator::Listener(port)
             });
         }
         let mut evidence = Self {
             setup,
             group,
-            tests,
+            indicators,
             moments: Vec::new(),
             settling_time: Duration::ZERO,
         };
         let times = evidence
-            .tests
+            .indicators
             .iter()
-            .map(|test| evidence.detection_time(*test));
+            .map(|indicator| evidence.detection_time(*indicator));
         evidence.settling_time = times.max().unwrap_or_default() + setup.interval;
         let mut histories = vec![vec![PortHistory::default(); setup.ports.len()]; setup.nodes];
         let ends = record
@@ -129,15 +130,17 @@ impl<'a> Evidence<'a> {
         evidence
     }
 
-    fn detection_time(&self, test: Test) -> Duration {
-        let time = match test {
-            Test::Check(check) => self.setup.checks[check].detection_time(),
-            Test::Service(_) => self.setup.health_check.detection_time(),
-            Test::Port(_) | Test::Listener(_) if self.setup.has_notify(&self.group.vips) => {
+    fn detection_time(&self, indicator: Indicator) -> Duration {
+        let time = match indicator {
+            Indicator::Check(check) => self.setup.checks[check].detection_time(),
+            Indicator::Service(_) => self.setup.health_check.detection_time(),
+            Indicator::Port(_) | Indicator::Listener(_)
+                if self.setup.has_notify(&self.group.vips) =>
+            {
                 PORT_TIME + NOTIFY_GRACE
             }
-            Test::Port(_) | Test::Listener(_) => PORT_TIME,
-            Test::Gateway => GATEWAY_TIME,
+            Indicator::Port(_) | Indicator::Listener(_) => PORT_TIME,
+            Indicator::Gateway => GATEWAY_TIME,
         };
         time + self.setup.interval
     }
@@ -154,17 +157,17 @@ impl<'a> Evidence<'a> {
                 .collect(),
         };
         for (node, histories) in histories.iter_mut().enumerate() {
-            let readings = self.tests.iter().map(|test| match *test {
-                Test::Port(port) => self.read_port(&moment, node, port, &mut histories[port]),
-                _ => self.read(facts, node, *test),
+            let readings = self.indicators.iter().map(|indicator| match *indicator {
+                Indicator::Port(port) => self.read_port(&moment, node, port, &mut histories[port]),
+                _ => self.read(facts, node, *indicator),
             });
             let readings = readings.collect();
             moment.readings.push(readings);
             for (port, history) in histories.iter().enumerate() {
-                let test = Test::Port(port);
-                let is_open = |other| moment.is_eligible(other) && facts.passes(other, test);
+                let indicator = Indicator::Port(port);
+                let is_open = |other| moment.is_eligible(other) && facts.passes(other, indicator);
                 if history.has_failed_as_holder && !(0..self.setup.nodes).any(is_open) {
-                    moment.blind_marks.push((node, test));
+                    moment.blind_marks.push((node, indicator));
                 }
             }
         }
@@ -174,7 +177,7 @@ impl<'a> Evidence<'a> {
     fn eligibility(&self, facts: &Facts, node: usize) -> Option<bool> {
         let mut required = self.group.track.iter().filter(|(_, weight)| *weight == 0);
         let is_in_service = facts.runs(node) && !facts.has(node, Condition::Drained);
-        if !is_in_service || required.any(|(test, _)| !facts.passes(node, *test)) {
+        if !is_in_service || required.any(|(indicator, _)| !facts.passes(node, *indicator)) {
             return Some(false);
         }
         // A node without peers and backends may count itself as isolated.
@@ -195,8 +198,8 @@ impl<'a> Evidence<'a> {
         history: &mut PortHistory,
     ) -> Reading {
         let Moment { at, facts, .. } = *moment;
-        let reading = self.read(facts, node, Test::Port(port));
-        let readings = [reading, self.read(facts, node, Test::Listener(port))];
+        let reading = self.read(facts, node, Indicator::Port(port));
+        let readings = [reading, self.read(facts, node, Indicator::Listener(port))];
         let has_peer =
             (0..self.setup.nodes).any(|other| other != node && moment.is_eligible(other));
         let is_checked = has_peer && moment.is_eligible(node) && facts.has_one_file();
@@ -215,7 +218,7 @@ impl<'a> Evidence<'a> {
         let visibly_fails = is_checked && readings.contains(&Reading::Fails);
         history.visibly_fails_since =
             visibly_fails.then(|| history.visibly_fails_since.unwrap_or(at));
-        // A failure that a test explains doesn't count twice.
+        // A failure that an indicator explains doesn't count twice.
         let is_explained = readings.contains(&Reading::Fails);
         if reading == Reading::Passes && !is_explained && history.has_failed_as_holder {
             Reading::Hidden
@@ -224,21 +227,21 @@ impl<'a> Evidence<'a> {
         }
     }
 
-    /// The reading of a test without regard to earlier holds.
-    fn read(&self, facts: &Facts, node: usize, test: Test) -> Reading {
+    /// The reading of an indicator without regard to earlier holds.
+    fn read(&self, facts: &Facts, node: usize, indicator: Indicator) -> Reading {
         let setup = self.setup;
-        if facts.passes(node, test) {
+        if facts.passes(node, indicator) {
             return Reading::Passes;
         }
-        let is_measurable = match test {
-            Test::Port(port) => {
+        let is_measurable = match indicator {
+            Indicator::Port(port) => {
                 let is_full = (0..setup.nodes).any(|any| facts.has(any, Condition::Full(port)));
                 setup.firewall == Firewall::Everything && facts.has_one_file() && !is_full
             }
-            Test::Listener(port) => {
+            Indicator::Listener(port) => {
                 setup.ports[port].server == Server::Program && !setup.has_notify(&self.group.vips)
             }
-            Test::Check(_) | Test::Service(_) | Test::Gateway => true,
+            Indicator::Check(_) | Indicator::Service(_) | Indicator::Gateway => true,
         };
         if is_measurable {
             Reading::Fails
@@ -273,7 +276,7 @@ impl<'a> Evidence<'a> {
             .all(|moment| moment.eligible[node] == Some(false))
     }
 
-    /// The tests that count as failed on two nodes. A fault that begins and ends on both at the same
+    /// The indicators that count as failed on two nodes. A fault that begins and ends on both at the same
     /// moments is never a difference, whichever of them notices it first.
     pub(super) fn failures(
         &self,
@@ -283,8 +286,8 @@ impl<'a> Evidence<'a> {
         now: usize,
     ) -> Failures {
         let mut failures = Failures::default();
-        for (index, test) in self.tests.iter().enumerate() {
-            let moments = self.last(self.detection_time(*test), now);
+        for (index, indicator) in self.indicators.iter().enumerate() {
+            let moments = self.last(self.detection_time(*indicator), now);
             let of = |node: usize| {
                 moments
                     .iter()
@@ -293,11 +296,12 @@ impl<'a> Evidence<'a> {
             let always_fails = |node| of(node).all(|reading| reading == Reading::Fails);
             let may_fail = |node| of(node).any(|reading| reading != Reading::Passes);
             let is_shared = of(challenger).eq(of(holder))
-                && !self.has_brief_change(*test, holder, moments)
+                && !self.has_brief_change(*indicator, holder, moments)
                 && of(holder).all(|reading| matches!(reading, Reading::Passes | Reading::Fails));
-            let is_marked = |moment: &Moment<'_>| moment.blind_marks.contains(&(challenger, *test));
+            let is_marked =
+                |moment: &Moment<'_>| moment.blind_marks.contains(&(challenger, *indicator));
             if is_shared && !always_fails(holder) {
-                failures.doubtful.push(*test);
+                failures.doubtful.push(*indicator);
             }
             let (on_challenger, on_holder) = match certainty {
                 Certainty::Possibly if is_shared => (may_fail(holder), may_fail(holder)),
@@ -305,23 +309,29 @@ impl<'a> Evidence<'a> {
                 Certainty::Surely if moments.iter().any(is_marked) => (true, false),
                 Certainty::Surely => (may_fail(challenger), always_fails(holder)),
             };
-            failures.challenger.extend(on_challenger.then_some(*test));
-            let is_tracked = self.group.track.iter().any(|(tracked, _)| tracked == test);
+            failures
+                .challenger
+                .extend(on_challenger.then_some(*indicator));
+            let is_tracked = self
+                .group
+                .track
+                .iter()
+                .any(|(tracked, _)| tracked == indicator);
             failures.is_replica |= is_tracked && on_challenger && !on_holder;
-            failures.holder.extend(on_holder.then_some(*test));
+            failures.holder.extend(on_holder.then_some(*indicator));
         }
         failures
     }
 
     /// Whether a fault or its repair was so short that a node may have had no run during it.
-    fn has_brief_change(&self, test: Test, node: usize, moments: &[Moment<'_>]) -> bool {
-        let period = match test {
-            Test::Check(check) => self.setup.checks[check].period(),
-            Test::Service(_) => self.setup.health_check.period(),
-            Test::Gateway => seconds(1),
-            Test::Port(_) | Test::Listener(_) => return false,
+    fn has_brief_change(&self, indicator: Indicator, node: usize, moments: &[Moment<'_>]) -> bool {
+        let period = match indicator {
+            Indicator::Check(check) => self.setup.checks[check].period(),
+            Indicator::Service(_) => self.setup.health_check.period(),
+            Indicator::Gateway => seconds(1),
+            Indicator::Port(_) | Indicator::Listener(_) => return false,
         };
-        let passes = |moment: &Moment<'_>| moment.facts.passes(node, test);
+        let passes = |moment: &Moment<'_>| moment.facts.passes(node, indicator);
         let changes = moments
             .chunk_by(|one, next| passes(one) == passes(next))
             .skip(1)
@@ -332,20 +342,25 @@ impl<'a> Evidence<'a> {
             .any(|pair| pair[1].at < pair[0].at + period)
     }
 
-    /// Whether a test has lately failed on a node only in a way that no backup can be tested for.
-    pub(super) fn is_hidden(&self, test: Test, node: usize, now: usize) -> bool {
-        self.last(self.detection_time(test), now)
+    /// Whether an indicator has lately failed on a node only in a way that no backup can be tested for.
+    pub(super) fn is_hidden(&self, indicator: Indicator, node: usize, now: usize) -> bool {
+        self.last(self.detection_time(indicator), now)
             .iter()
             .all(|moment| {
-                let mut readings = self.tests.iter().zip(&moment.readings[node]);
+                let mut readings = self.indicators.iter().zip(&moment.readings[node]);
                 readings.any(|(other, reading)| {
-                    *other == test && matches!(reading, Reading::Passes | Reading::Hidden)
+                    *other == indicator && matches!(reading, Reading::Passes | Reading::Hidden)
                 })
             })
     }
 
-    /// keepalived's sum for a node on which these tests fail, during a `move` to `destination`.
-    pub(super) fn priority(&self, node: usize, failed: &[Test], destination: Option<usize>) -> i16 {
+    /// keepalived's sum for a node on which these indicators fail, during a `move` to `destination`.
+    pub(super) fn priority(
+        &self,
+        node: usize,
+        failed: &[Indicator],
+        destination: Option<usize>,
+    ) -> i16 {
         let Group {
             priorities, track, ..
         } = self.group;
@@ -362,7 +377,7 @@ impl<'a> Evidence<'a> {
         }
         let counted = track
             .iter()
-            .filter(|(test, weight)| failed.contains(test) == (*weight < 0));
+            .filter(|(indicator, weight)| failed.contains(indicator) == (*weight < 0));
         counted
             .fold(i16::from(base), |sum, (_, weight)| sum + weight)
             .clamp(1, 254)
@@ -376,23 +391,28 @@ impl Moment<'_> {
 }
 
 impl Failures {
-    pub(super) fn only_on_holder(&self) -> impl Iterator<Item = Test> {
+    pub(super) fn only_on_holder(&self) -> impl Iterator<Item = Indicator> {
         self.holder
             .iter()
             .copied()
-            .filter(|test| !self.challenger.contains(test))
+            .filter(|indicator| !self.challenger.contains(indicator))
     }
 
-    pub(super) fn only_on_challenger(&self) -> impl Iterator<Item = Test> {
+    pub(super) fn only_on_challenger(&self) -> impl Iterator<Item = Indicator> {
         self.challenger
             .iter()
             .copied()
-            .filter(|test| !self.holder.contains(test))
+            .filter(|indicator| !self.holder.contains(indicator))
     }
 
     /// How many more faults the holder has than the challenger. A tracked check is no fault.
     pub(super) fn lead(&self) -> isize {
-        let faults = |tests: &[Test]| tests.iter().filter(|test| !test.is_check()).count() as isize;
+        let faults = |indicators: &[Indicator]| {
+            indicators
+                .iter()
+                .filter(|indicator| !indicator.is_check())
+                .count() as isize
+        };
         faults(&self.holder) - faults(&self.challenger)
     }
 

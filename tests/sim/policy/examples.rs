@@ -49,7 +49,7 @@ fn holders_from(record: &Record, second: u64) -> Vec<usize> {
 }
 
 #[test]
-fn a_program_that_starts_more_slowly_than_the_grace_serves_after_one_round_of_trials() {
+fn a_program_that_starts_more_slowly_than_the_grace_serves_after_one_round_of_speculative_moves() {
     let failover = vec![(
         1500,
         Step::Move {

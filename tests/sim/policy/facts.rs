@@ -5,7 +5,7 @@ use std::fmt;
 
 use chinthe_core::Time;
 
-use super::setup::{Setup, Test, backends_of};
+use super::setup::{Indicator, Setup, backends_of};
 
 /// A condition of one node that lasts until it is ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,13 +60,13 @@ impl Facts {
         self.has(node, Condition::OldFile) == self.has(other, Condition::OldFile)
     }
 
-    pub(super) fn passes(&self, node: usize, test: Test) -> bool {
-        match test {
-            Test::Check(check) => !self.has(node, Condition::CheckFails(check)),
-            Test::Service(port) => self.has_backend(node, port),
-            Test::Port(port) => !self.has(node, Condition::Closed(port)),
-            Test::Listener(port) => !self.has(node, Condition::NoListener(port)),
-            Test::Gateway => !self.has(node, Condition::GatewaySilent),
+    pub(super) fn passes(&self, node: usize, indicator: Indicator) -> bool {
+        match indicator {
+            Indicator::Check(check) => !self.has(node, Condition::CheckFails(check)),
+            Indicator::Service(port) => self.has_backend(node, port),
+            Indicator::Port(port) => !self.has(node, Condition::Closed(port)),
+            Indicator::Listener(port) => !self.has(node, Condition::NoListener(port)),
+            Indicator::Gateway => !self.has(node, Condition::GatewaySilent),
         }
     }
 

@@ -2,9 +2,9 @@
 //!
 //! | property | promise |
 //! |---|---|
-//! | rescue | A holder that fails a test leaves within the detection time if a better node passes it. A VIP that serves nothing reaches a working node within one back-off per node. |
+//! | rescue | A holder that fails an indicator leaves within the detection time if a better node passes it. A VIP that serves nothing reaches a working node within one back-off per node. |
 //! | no harm | No hand-over goes to a node with more known faults than another candidate. |
-//! | reason | A VIP leaves an eligible holder only for a better node, or for a trial while it serves nothing. So shared faults, full ports and the faults of other VIPs move nothing. |
+//! | reason | A VIP leaves an eligible holder only for a better node, or for a speculative move while it serves nothing. So shared faults, full ports and the faults of other VIPs move nothing. |
 //! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file. No VIP wanders. |
 //! | convergence | After these waits no node is better than the holder, and a group is on one node. |
 //! | truth | The successor is the second node of `explain`, and the one that `drain` has judged. |
@@ -20,7 +20,7 @@ use super::evidence::Certainty::{Possibly, Surely};
 use super::evidence::{Evidence, Failures, Moment};
 use super::facts::{Condition, Record};
 use super::seconds;
-use super::setup::{Firewall, Group, OWNER, Setup, Test};
+use super::setup::{Firewall, Group, Indicator, OWNER, Setup};
 
 /// The back-off as the guide describes it: the fourth return waits 30 s, and each further one twice
 /// as long, up to 10 minutes. The count starts again after 20 minutes.
@@ -127,7 +127,7 @@ impl Oracle<'_> {
             self.check_move(from, holder, now)?;
             self.better_since.fill(None);
         }
-        self.check_trials(holder, now)?;
+        self.check_speculative_moves(holder, now)?;
         if !is_steady {
             return Ok(());
         }
@@ -156,7 +156,7 @@ impl Oracle<'_> {
         };
         let is_healthier = failures.is_challenger_healthier() && !self.is_owner(holder);
         let is_higher = failures.lead() >= 0 && outranks(&failures);
-        // Between nodes that serve nothing, the trials decide.
+        // Between nodes that serve nothing, the speculative moves decide.
         let serves = |node| {
             self.evidence
                 .recent(now)
@@ -167,9 +167,11 @@ impl Oracle<'_> {
         let is_better =
             is_eligible && is_contested && (is_healthier || is_higher && self.preempts(node));
         if is_better {
-            let failed: Vec<Test> = failures.only_on_holder().collect();
+            let failed: Vec<Indicator> = failures.only_on_holder().collect();
             let mut repaired = self.evidence.failures(Surely, node, holder, now);
-            repaired.holder.retain(|test| !failed.contains(test));
+            repaired
+                .holder
+                .retain(|indicator| !failed.contains(indicator));
             require!(
                 !is_healthier && outranks(&repaired),
                 "rescue: node {holder} fails {failed:?}, and node {node} is better"
@@ -187,19 +189,19 @@ impl Oracle<'_> {
     }
 
     /// Checks that a VIP that serves nothing finds a working node.
-    fn check_trials(&mut self, holder: usize, now: usize) -> Verdict {
+    fn check_speculative_moves(&mut self, holder: usize, now: usize) -> Verdict {
         let moment = &self.evidence.moments[now];
         let Moment { at, facts, .. } = *moment;
         let is_full = self
             .ports()
             .any(|port| facts.has(holder, Condition::Full(port)));
         let is_checked = self.setup.firewall != Firewall::OnlyClients && facts.has_one_file();
-        let needs_trial =
+        let needs_other_node =
             is_checked && !is_full && !self.serves(moment, holder) && !self.is_owner(holder);
         let round = self.evidence.settling_time * self.setup.nodes as u32;
         let limit = round * 2 + doubled_back_off(self.moves.len());
         for node in 0..self.setup.nodes {
-            let is_needed = needs_trial && facts.conditions[node].is_empty();
+            let is_needed = needs_other_node && facts.conditions[node].is_empty();
             let waited = duration_of(is_needed, &mut self.needed_since[node], at);
             require!(
                 waited <= limit,
@@ -217,7 +219,7 @@ impl Oracle<'_> {
             .recent(now)
             .iter()
             .any(|moment| !self.serves(moment, from));
-        let is_trial = serves_nothing && !failures.is_replica;
+        let is_speculative = serves_nothing && !failures.is_replica;
         // The chosen successor may have just lost its power. An election follows then.
         let before = self.record.facts_at(at - self.setup.interval * 2);
         let is_off = |node| {
@@ -228,8 +230,8 @@ impl Oracle<'_> {
         let has_lost_node = (0..self.setup.nodes).any(|node| before.runs(node) && is_off(node));
         let is_voluntary = !has_lost_node && self.evidence.is_surely_eligible(from, now);
         let is_escape = failures.only_on_holder().next().is_some();
-        let is_return = is_voluntary && !is_trial && !is_escape && !self.is_commanded(now);
-        if is_voluntary && !is_trial {
+        let is_return = is_voluntary && !is_speculative && !is_escape && !self.is_commanded(now);
+        if is_voluntary && !is_speculative {
             require!(
                 self.may_replace(to, from, now),
                 "reason: node {to} is not better than node {from}"
@@ -239,7 +241,7 @@ impl Oracle<'_> {
             self.check_return(from, to, now)?;
         }
         self.check_harm(from, to, now)?;
-        self.check_wandering(to, is_trial, now)?;
+        self.check_wandering(to, is_speculative, now)?;
         self.check_forecast(from, to, now)?;
         self.moves.push(Move {
             at,
@@ -308,8 +310,8 @@ impl Oracle<'_> {
         Ok(())
     }
 
-    /// While nothing changes, only a further round of trials brings the VIP to a node again.
-    fn check_wandering(&self, to: usize, is_trial: bool, now: usize) -> Verdict {
+    /// While nothing changes, only a further round of speculative moves brings the VIP to a node again.
+    fn check_wandering(&self, to: usize, is_speculative: bool, now: usize) -> Verdict {
         let settled_at = self.changed_at(0) + self.evidence.settling_time;
         let earlier = self
             .moves
@@ -321,7 +323,7 @@ impl Oracle<'_> {
         let pause = self.evidence.moments[now].at.since(earlier.at);
         let has_answered = self.setup.shows_open_ports();
         require!(
-            is_trial && has_answered && pause >= FIRST_BACK_OFF,
+            is_speculative && has_answered && pause >= FIRST_BACK_OFF,
             "bound: node {to} gets the VIP again after {pause:?}"
         );
         Ok(())
@@ -388,8 +390,10 @@ impl Oracle<'_> {
         let master = before.holders[self.group.vips[0]];
         let contenders = nodes.filter(|node| Some(*node) == master || self.preempts(*node));
         let winner = contenders.max_by_key(|node| {
-            let tracked = self.group.track.iter().map(|(test, _)| *test);
-            let failed: Vec<Test> = tracked.filter(|test| !facts.passes(*node, *test)).collect();
+            let tracked = self.group.track.iter().map(|(indicator, _)| *indicator);
+            let failed: Vec<Indicator> = tracked
+                .filter(|indicator| !facts.passes(*node, *indicator))
+                .collect();
             (
                 self.evidence.priority(*node, &failed, None),
                 Some(*node) == master,
@@ -481,11 +485,11 @@ impl Oracle<'_> {
         let failures = self.evidence.failures(Possibly, node, holder, now);
         let is_measured = failures
             .only_on_holder()
-            .any(|test| !self.evidence.is_hidden(test, holder, now));
+            .any(|indicator| !self.evidence.is_hidden(indicator, holder, now));
         let priority_decides = failures.lead() >= 0 || self.is_owner(node);
         let mut certain = self.evidence.failures(Possibly, node, holder, now);
-        for tests in [&mut certain.challenger, &mut certain.holder] {
-            tests.retain(|test| !failures.doubtful.contains(test));
+        for indicators in [&mut certain.challenger, &mut certain.holder] {
+            indicators.retain(|indicator| !failures.doubtful.contains(indicator));
         }
         let outranks = self.destinations(now).any(|destination| {
             let may_ask = self.preempts(node) || destination == Some(node) || failures.lead() > 0;

@@ -47,12 +47,12 @@ pub(super) struct Group {
     pub(super) preempt_delay: Duration,
     pub(super) is_damped: bool,
     /// The tracked checks and services, with their weights.
-    pub(super) track: Vec<(Test, i16)>,
+    pub(super) track: Vec<(Indicator, i16)>,
 }
 
 /// Something that passes or fails on each node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Test {
+pub(super) enum Indicator {
     Check(usize),
     /// The service at this port has a usable backend.
     Service(usize),
@@ -123,7 +123,7 @@ impl Schedule {
     }
 }
 
-impl Test {
+impl Indicator {
     pub(super) fn is_check(self) -> bool {
         matches!(self, Self::Check(_))
     }
@@ -228,14 +228,14 @@ impl Setup {
         if random.per_mille(50) {
             priorities[random.below(self.nodes)] = OWNER;
         }
-        let checks = (0..self.checks.len()).map(Test::Check);
+        let checks = (0..self.checks.len()).map(Indicator::Check);
         let services = self.ports_of(vips).filter(|port| self.is_service(*port));
         let mut track = Vec::new();
-        for test in checks.chain(services.map(Test::Service)) {
+        for indicator in checks.chain(services.map(Indicator::Service)) {
             if has_options && random.per_mille(150) {
-                track.push((test, 0));
+                track.push((indicator, 0));
             } else if random.per_mille(700) {
-                track.push((test, random.pick(&[-60, -60, -20, -5, 2, 60])));
+                track.push((indicator, random.pick(&[-60, -60, -20, -5, 2, 60])));
             }
         }
         let delay = if has_options {
@@ -331,12 +331,12 @@ impl Setup {
             .partition(|port| self.is_service(*port));
         let local_ports: Vec<u16> = programs.into_iter().map(port_number).collect();
         let listen = local_ports.iter().map(|port| ([0; 4], *port).into());
-        let track = group.track.iter().map(|(test, weight)| {
-            let tracked = match *test {
-                Test::Check(check) => Tracked::Check(check_id(check)),
-                Test::Service(port) => Tracked::Service(service_id(port)),
-                Test::Port(_) | Test::Listener(_) | Test::Gateway => {
-                    unreachable!("a VIP can't track {test:?}")
+        let track = group.track.iter().map(|(indicator, weight)| {
+            let tracked = match *indicator {
+                Indicator::Check(check) => Tracked::Check(check_id(check)),
+                Indicator::Service(port) => Tracked::Service(service_id(port)),
+                Indicator::Port(_) | Indicator::Listener(_) | Indicator::Gateway => {
+                    unreachable!("a VIP can't track {indicator:?}")
                 }
             };
             (tracked, weight_of(*weight, false))

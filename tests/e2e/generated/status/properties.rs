@@ -20,7 +20,7 @@ const SCRAPE_ALERTS: [&str; 3] = [
 ];
 
 /// A VIP that serves no client is tried on each node at most once in this time.
-const TRIAL_BACK_OFF: Duration = Duration::from_secs(30);
+const BACK_OFF_OF_MARKED_NODE: Duration = Duration::from_secs(30);
 
 /// Property 1.
 pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violations) {
@@ -149,7 +149,7 @@ pub(super) fn check_holder(
         plan.has(&[Fault::PortClosed, Fault::ProgramStops]) && !plan.is_on_backends();
     let serves_nothing = seen.clients.values().all(|tally| tally.answered() == 0);
     let is_wrong = if closes_ports && serves_nothing {
-        let rounds = 1 + lasted.as_secs() / TRIAL_BACK_OFF.as_secs();
+        let rounds = 1 + lasted.as_secs() / BACK_OFF_OF_MARKED_NODE.as_secs();
         moves > plan.nodes.len() * rounds as usize
     } else {
         moves > 0 || seen.holders.iter().any(|holder| holder != FIRST_HOLDER)

@@ -1,4 +1,4 @@
-//! The tests by which the policy compares nodes; see `policy/POLICY.md`.
+//! The indicators by which the policy compares nodes; see `policy/POLICY.md`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,7 +8,7 @@ use crate::model::{Cause, CheckId, PortId, ServiceId, Tracked, Verdict, VipId, h
 
 /// Something that each node measures about itself in the same way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Test {
+pub enum Indicator {
     /// The gateway on this VIP's interface answers.
     Gateway(VipId),
     /// The node has a default route for the clients of this address of a VIP.
@@ -24,13 +24,13 @@ pub enum Test {
     Check(CheckId),
 }
 
-/// Identifies a [`Test`] in messages. It is the same on every node.
+/// Identifies a [`Indicator`] in messages. It is the same on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TestId(pub u32);
+pub struct IndicatorId(pub u32);
 
-impl Test {
-    /// The hash of the test's kind and subject.
-    pub fn id(self) -> TestId {
+impl Indicator {
+    /// The hash of the indicator's kind and subject.
+    pub fn id(self) -> IndicatorId {
         let port = |service: Option<_>, at| PortId::new(service.unwrap_or_default(), at).0;
         let (kind, subject) = match self {
             Self::Gateway(vip) => (0, vip.0),
@@ -40,10 +40,10 @@ impl Test {
             Self::Service(service) => (4, service.0),
             Self::Check(check) => (5, check.0),
         };
-        TestId(hash(hash(kind) ^ subject) as u32)
+        IndicatorId(hash(hash(kind) ^ subject) as u32)
     }
 
-    /// The cause of a move from a holder that fails this test.
+    /// The cause of a move from a holder that fails this indicator.
     pub(crate) fn cause(self) -> Cause {
         match self {
             Self::Gateway(_) => Cause::GatewaySilent,
@@ -56,7 +56,7 @@ impl Test {
     }
 }
 
-impl From<Tracked> for Test {
+impl From<Tracked> for Indicator {
     fn from(tracked: Tracked) -> Self {
         match tracked {
             Tracked::Service(service) => Self::Service(service),
@@ -65,12 +65,12 @@ impl From<Tracked> for Test {
     }
 }
 
-/// A node's result of one test, in its advertisement. The ages are in microseconds, and stop
+/// A node's result of one indicator, in its advertisement. The ages are in microseconds, and stop
 /// growing after 71 minutes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TestReport {
-    /// The test.
-    pub id: TestId,
+pub struct IndicatorReport {
+    /// The indicator.
+    pub id: IndicatorId,
     /// The result, after `rise` and `fall`.
     pub verdict: Verdict,
     /// The number in the file of a `[[check]]`.
@@ -81,7 +81,7 @@ pub struct TestReport {
     pub run_age: Option<u32>,
 }
 
-impl TestReport {
+impl IndicatorReport {
     /// The parts that don't change with time alone.
     pub(crate) fn without_ages(&self) -> Self {
         Self {

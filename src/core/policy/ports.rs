@@ -1,0 +1,129 @@
+//! The indicators *listener* and *port*: what a node measures about the ports of a VIP.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::faults::{Port, SETTLING_TIME};
+use crate::model::{Abilities, Indicator, ListenerState, Listeners, VipSettings};
+use crate::node::{Context, Sample};
+
+/// How long a port has to fail before that counts. Meanwhile the nodes check each other's ports again.
+pub(super) const GRACE: Duration = Duration::from_millis(500);
+/// How long the nodes need to restart the checks of their own addresses after a new failure.
+pub(super) const RESTART_TIME: Duration = Duration::from_millis(100);
+
+/// What a node can measure about one of its ports without holding the VIP.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct PortState {
+    /// The firewall stops the path checks at the node's own address.
+    pub(super) is_closed: bool,
+    /// The port is one of `local_ports`, and no program listens there.
+    pub(super) lacks_listener: bool,
+}
+
+impl PortState {
+    /// The state of a port on this node.
+    pub(super) fn own(port: &Port, context: &Context<'_>) -> Self {
+        let paths = &context.node.paths;
+        Self::of(port, &paths.abilities, &paths.host.listeners)
+    }
+
+    fn of(port: &Port, abilities: &Abilities, listeners: &Listeners) -> Self {
+        let listener = listeners.state_at(port.address);
+        let is_closed = match listener {
+            // A full accept queue excuses the path checks of its address and port.
+            Some(ListenerState::Full) => false,
+            Some(ListenerState::Blocked) if !port.is_local() => true,
+            _ => {
+                let mut closed = abilities.closed_ports.iter().flatten();
+                closed.any(|id| *id == port.id || Some(*id) == port.own_id)
+            }
+        };
+        Self {
+            is_closed,
+            lacks_listener: port.is_local() && listener == Some(ListenerState::Missing),
+        }
+    }
+}
+
+/// What the path checks through the VIP show about one port of this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ThroughVip {
+    /// This node is a backup, so these checks don't reach it.
+    NotChecked,
+    /// The checks pass, clients arrive, or the holder's grace isn't over.
+    Works,
+    /// The checks have failed for the whole grace, and no client arrives at the port.
+    Fails,
+}
+
+/// The result of the indicator *listener*. `is_expected` is false on a backup whose program may run
+/// only on the holder. A missing listener is then unknown.
+pub(super) fn listener_sample(
+    port: &Port,
+    state: PortState,
+    is_expected: bool,
+    grace: Duration,
+) -> Sample {
+    let passes = if !state.lacks_listener {
+        Some(true)
+    } else if is_expected {
+        Some(false)
+    } else {
+        None
+    };
+    let indicator = Indicator::Listener(port.address);
+    Sample::continuous(indicator, passes, grace.max(SETTLING_TIME))
+}
+
+/// The result of the indicator *port*.
+pub(super) fn port_sample(
+    port: &Port,
+    state: PortState,
+    through_vip: ThroughVip,
+    vip: &VipSettings,
+    context: &Context<'_>,
+) -> Sample {
+    let passes = if !state.is_closed {
+        Some(true)
+    } else if !is_open_elsewhere(port, vip, context) {
+        // The port fails at all nodes' own addresses, so it is unknown.
+        None
+    } else if through_vip == ThroughVip::Works && !vip.is_all_active {
+        // A single holder has a closed port only if the check also fails through the VIP.
+        None
+    } else {
+        Some(false)
+    };
+    let settling_time = if vip.is_all_active {
+        SETTLING_TIME
+    } else if through_vip == ThroughVip::Fails {
+        // The grace has passed already.
+        RESTART_TIME
+    } else {
+        GRACE
+    };
+    let indicator = Indicator::Port(port.service, port.address);
+    let mut sample = Sample::continuous(indicator, passes, settling_time);
+    if !state.is_closed && context.node.paths.abilities.awaits_check {
+        // A new firewall may have closed the port on all nodes. So an open port is confirmed only
+        // after this node has been checked again.
+        sample.confirmed_at = None;
+    }
+    sample
+}
+
+/// Whether a port is open at the own address of another eligible node. Otherwise the firewalls may
+/// admit only clients, or only the VIP.
+pub(super) fn is_open_elsewhere(port: &Port, vip: &VipSettings, context: &Context<'_>) -> bool {
+    let mut others = context.members.eligible(vip.id, context.now);
+    others.any(|other| {
+        let theirs = other.member.advertisement();
+        let listeners = &theirs.extension.listeners;
+        let is_checked = theirs.abilities.closed_ports.is_some();
+        // The check of a full port shows nothing about the firewall.
+        let is_full = listeners.state_at(port.address) == Some(ListenerState::Full);
+        is_checked && !is_full && !PortState::of(port, &theirs.abilities, listeners).is_closed
+    })
+}

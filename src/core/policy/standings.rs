@@ -1,0 +1,164 @@
+//! The holder's view of the other candidates: which of them is better, since when, and how long a
+//! return to it has to wait.
+
+use std::cmp::{Ordering, Reverse};
+
+use serde::{Deserialize, Serialize};
+
+use super::candidate::Candidate;
+use crate::election::Rank;
+use crate::members::Advertising;
+use crate::model::{ADDRESS_OWNER, Cause, MemberId, Placement, Reason, Time};
+use crate::node::Context;
+
+/// A candidate's place in the order beside the holder, and since when it has had that place.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Standing {
+    pub(super) lead: Lead,
+    pub(super) since: Time,
+}
+
+/// A candidate's place in the order beside the holder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Lead {
+    Behind,
+    /// Only the holder's advantage in a tie separates the two nodes.
+    Equal,
+    /// The candidate is better, although the holder has no proven failure. It can get a return.
+    Ahead,
+    /// The candidate is better, and passes an indicator that the holder fails. This has the cause for
+    /// the hand-over if the candidate has fewer faults, and `None` if only the priority speaks for it.
+    Escape(Option<Cause>),
+}
+
+/// A candidate that waits for a return, with the end and the reason of its delay.
+pub(crate) struct DelayedReturn {
+    pub(crate) member: MemberId,
+    pub(crate) until: Time,
+    pub(crate) reason: Reason,
+}
+
+impl Candidate {
+    /// Compares each eligible node with this holder, and records since when the result is the same.
+    pub(super) fn update_standings(&mut self, is_holding: bool, context: &Context<'_>) {
+        let Context { now, members, .. } = *context;
+        let before = std::mem::take(&mut self.standings);
+        if !is_holding {
+            return;
+        }
+        for other in members.eligible(self.settings.id, now) {
+            let lead = self.find_lead(&other, context);
+            let since = match before.get(&other.id) {
+                Some(standing) if standing.lead == lead => standing.since,
+                _ => now,
+            };
+            self.standings.insert(other.id, Standing { lead, since });
+        }
+    }
+
+    /// Orders a candidate and this holder by their ranks. The faults that both have don't count, and
+    /// an indicator counts against the holder only with a proof.
+    fn find_lead(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
+        let comparison = self.compare(other.member, context);
+        let own = Rank {
+            faults: Reverse(u8::try_from(comparison.proven_faults.len()).unwrap_or(u8::MAX)),
+            effective_priority: self.priority_with(comparison.unproven_points, context),
+            ..self.rank(context)
+        };
+        let hidden_faults = other.vip.fitness.hidden_faults;
+        let theirs = Rank {
+            faults: Reverse(comparison.theirs.faults.saturating_add(hidden_faults)),
+            ..Rank::of(other)
+        };
+        let theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
+        match theirs.compare_merit(own) {
+            Ordering::Less => Lead::Behind,
+            Ordering::Equal => Lead::Equal,
+            Ordering::Greater => match comparison.first_proven_failure() {
+                None => Lead::Ahead,
+                Some(failure) if theirs.has_fewer_faults_than(own) => {
+                    Lead::Escape(Some(failure.cause()))
+                }
+                Some(_) => Lead::Escape(None),
+            },
+        }
+    }
+
+    /// A member's place beside this holder, as of the last update. One that isn't eligible is behind.
+    pub(super) fn lead(&self, id: MemberId) -> Lead {
+        match self.standings.get(&id) {
+            Some(standing) => standing.lead,
+            None => Lead::Behind,
+        }
+    }
+
+    /// Whether an operator has ordered a move to a node, or the return to the best one, in the last
+    /// 10 s. Such a move happens at once.
+    pub(super) fn is_ordered_to(&self, id: MemberId, now: Time) -> bool {
+        now < self.ordered_until && self.moved_to.is_none_or(|destination| destination == id)
+    }
+
+    /// Whether this holder would return the VIP to a better candidate, once its delay is over.
+    pub(super) fn may_return_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
+        if !other.vip.fitness.preempts {
+            // `preempt = false` stops each move for which only the priority speaks.
+            return false;
+        }
+        if other.vip.effective_priority == ADDRESS_OWNER {
+            return true;
+        }
+        // An operator who names a node accepts its file. The end of a move names no node.
+        if self.moved_to == Some(other.id) && self.is_ordered_to(other.id, context.now) {
+            return true;
+        }
+        context.node.has_same_file(other.member)
+    }
+
+    /// Until when and why the return to a candidate still waits, if it does. The candidate has to be
+    /// better for the longer of its `preempt_delay` and its back-off.
+    pub(super) fn delay_of_return(
+        &self,
+        other: &Advertising<'_>,
+        now: Time,
+    ) -> Option<DelayedReturn> {
+        if self.is_ordered_to(other.id, now) || other.vip.effective_priority == ADDRESS_OWNER {
+            return None;
+        }
+        let back_off = self.back_off.delay(other.id);
+        let preempt_delay = other.vip.fitness.preempt_delay;
+        let (delay, reason) = if self.settings.preempt_policy.damped && back_off > preempt_delay {
+            (back_off, Reason::BackOff)
+        } else {
+            (preempt_delay, Reason::PreemptDelay)
+        };
+        let until = self.standings.get(&other.id)?.since + delay;
+        if now >= until {
+            return None;
+        }
+        Some(DelayedReturn {
+            member: other.id,
+            until,
+            reason,
+        })
+    }
+
+    /// The candidates that would get a return, but whose delay isn't over.
+    pub(crate) fn delayed_returns<'a>(
+        &'a self,
+        context: &Context<'a>,
+    ) -> impl Iterator<Item = DelayedReturn> + use<'a> {
+        let context = *context;
+        self.standings.iter().filter_map(move |(id, standing)| {
+            let may_get_return = match standing.lead {
+                Lead::Ahead => true,
+                Lead::Equal => self.settings.preempt_policy.placement == Placement::Spread,
+                Lead::Behind | Lead::Escape(_) => false,
+            };
+            let other = context.members.advertising_of(*id, self.settings.id)?;
+            if !may_get_return || !self.may_return_to(&other, &context) {
+                return None;
+            }
+            self.delay_of_return(&other, context.now)
+        })
+    }
+}
