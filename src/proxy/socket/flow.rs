@@ -1,6 +1,9 @@
 //! One direction of a proxied connection: reads from one side and writes to the other.
 
-use super::side::{PIPE_SIZE, Pipe, Pipes, Read, Side};
+use std::time::Duration;
+
+use super::read_ahead::ReadAhead;
+use super::side::{Pipe, Pipes, Read, Side};
 
 /// What a worker relays data with. All its connections use the same buffers.
 #[derive(Debug)]
@@ -152,6 +155,7 @@ impl Flow {
                     self.state = FlowState::Done;
                 }
                 FlowState::Open => {
+                    self.read_ahead.adapt(from, to);
                     // While the target's send buffer is full, unread data fills the sender's window
                     // and slows it down.
                     if !from.readable || !to.writable {
@@ -171,6 +175,14 @@ impl Flow {
                     }
                 }
             }
+        }
+    }
+
+    /// Records that the connection has moved no data for the time that `waited` returns.
+    #[inline]
+    pub(crate) fn record_wait(&mut self, waited: impl FnOnce() -> Duration) {
+        if self.is_blocked() {
+            self.read_ahead.record_wait(waited());
         }
     }
 
@@ -198,8 +210,11 @@ impl Flow {
     }
 
     fn copy(&mut self, from: &mut Side, to: &mut Side, buffer: &mut [u8], progress: &mut Progress) {
+        let size = buffer.len().min(self.read_ahead.read_size());
+        let buffer = &mut buffer[..size];
         match from.read(buffer) {
             Read::Bytes { count, last } => {
+                self.read_ahead.record_read(count);
                 if last {
                     self.state = FlowState::Ending;
                 }
@@ -237,8 +252,9 @@ impl Flow {
         pipes: &mut Pipes,
         progress: &mut Progress,
     ) {
-        match from.splice_into(&pipe, PIPE_SIZE) {
+        match from.splice_into(&pipe, self.read_ahead.read_size()) {
             Read::Bytes { count, .. } => {
+                self.read_ahead.record_read(count);
                 self.method = self.method.after_splice(count);
                 progress.is_active = true;
                 let written = to.splice_from(&pipe, count);

@@ -5,5 +5,6 @@ pub(crate) mod datagram;
 pub(crate) mod flow;
 pub(crate) mod listener;
 mod neighbour;
+mod read_ahead;
 pub(crate) mod side;
 pub(crate) mod token;

@@ -82,6 +82,9 @@ impl Relay {
         client: &mut Side,
         context: &mut WorkerContext,
     ) -> (Bytes, Outcome) {
+        let waited = || context.now.since(self.last_activity);
+        self.upload.record_wait(waited);
+        self.download.record_wait(waited);
         let backend = &mut self.backend;
         let mut up = Progress::default();
         let mut down = Progress::default();

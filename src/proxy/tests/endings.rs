@@ -158,8 +158,7 @@ fn a_reset_by_the_client_resets_the_backend() {
 
 #[test]
 fn a_side_that_is_behind_with_reading_gets_the_reset_of_the_other_one() {
-    /// More than the reader's receive buffer, and less than the proxy's send buffer.
-    const SIZE: usize = 250_000;
+    const PIECE: u64 = 8_000;
     for is_upload in [true, false] {
         let (backend, connections) = Backend::manual();
         let service = Service::start(&[(backend.address, 1)]);
@@ -170,16 +169,21 @@ fn a_side_that_is_behind_with_reading_gets_the_reset_of_the_other_one() {
         } else {
             (server, client)
         };
-        sender.write_all(&vec![0; SIZE]).unwrap();
-        wait_until(|| {
-            let bytes = service.service_counters().bytes;
-            bytes.received + bytes.sent == SIZE as u64
-        });
+        // More than the reader's receive buffer takes, so that the rest is in the proxy's send buffer.
+        let mut size = 0;
+        while size < rustix::io::ioctl_fionread(&reader).unwrap() + 3 * PIECE {
+            sender.write_all(&[0; PIECE as usize]).unwrap();
+            size += PIECE;
+            wait_until(|| {
+                let bytes = service.service_counters().bytes;
+                bytes.received + bytes.sent == size
+            });
+        }
         reset(sender);
         // The worker sees the reset before the reader begins.
         service.apply(|proxy| drop(proxy.count_connections(&[])));
         if !is_upload {
-            reader.read_exact(&mut vec![0; SIZE]).unwrap();
+            reader.read_exact(&mut vec![0; size as usize]).unwrap();
         }
         assert_eq!(read_error(&mut reader), Some(ErrorKind::ConnectionReset));
         service.wait_until_idle();
