@@ -20,6 +20,8 @@ use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex};
 use crate::model::record::{ConnectionRecord, OpenConnection};
 use crate::model::report::ProxyReport;
+use crate::ports::SourcePorts;
+use crate::ports::range::PortRange;
 use crate::socket::token::EventSource;
 use crate::tcp::listing::Listing;
 use crate::udp::session;
@@ -46,6 +48,7 @@ pub struct Proxy {
     /// Connections that the kernel forwards.
     forwarded: Mutex<Forwarded>,
     max_connections: usize,
+    source_ports: Arc<SourcePorts>,
 }
 
 impl Proxy {
@@ -66,10 +69,11 @@ impl Proxy {
         let workers = listeners.len().max(1);
         let budget = DescriptorBudget::of_this_process(&settings, addresses);
         let max_connections = settings.max_connections.unwrap_or(budget.clients);
+        let port_range = PortRange::read().unwrap_or_default();
         let mut limits = NodeLimits {
             max_connections,
             // The sender of a datagram can be forged. Half of the limit therefore stays free for TCP.
-            max_sessions: session::usable_ports().min(max_connections.div_ceil(2)),
+            max_sessions: session::usable_ports(&port_range).min(max_connections.div_ceil(2)),
             ..NodeLimits::default()
         };
         let mut event_loops = Vec::new();
@@ -81,7 +85,9 @@ impl Proxy {
             event_loops.push((poll, admissions));
         }
         let limits = Arc::new(limits);
+        let source_ports = Arc::new(SourcePorts::new(port_range));
         let config = Arc::new(WorkerConfig {
+            source_ports: Arc::clone(&source_ports),
             settings,
             pipes: budget.pipes_per_worker,
             report: Box::new(report),
@@ -94,6 +100,7 @@ impl Proxy {
             service_table: Mutex::new(service_table),
             forwarded: Mutex::default(),
             max_connections,
+            source_ports,
         };
         let parts = listeners.into_iter().zip(plans).zip(event_loops);
         for (number, ((listeners, plan), (poll, admissions))) in parts.enumerate() {
@@ -273,6 +280,14 @@ impl Proxy {
             }
         }
         sums
+    }
+
+    /// Follows changes of the host's range of source ports, and frees the memory for the ports of
+    /// backends that are no longer busy. Call it about once per second.
+    pub fn maintain_source_ports(&self) {
+        if let Some(range) = PortRange::read() {
+            self.source_ports.maintain(range, now());
+        }
     }
 
     /// Returns some of the TCP clients since the last call. With `is_on`, the workers go on to note

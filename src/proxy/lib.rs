@@ -28,7 +28,8 @@
 //!
 //! Workers get immutable plans and pools, and write counters that others read. They share the
 //! limits and their queues, so the number of workers changes only the speed. A connection takes a
-//! lock only if clients wait at one of its limits, or if its service has limits per source.
+//! lock only if clients wait at one of its limits, if its service has limits per source, or if its
+//! backend is so busy that source ports are reused.
 //!
 //! # Modules
 //!
@@ -38,6 +39,7 @@
 //! |---|---|
 //! | `model` | the data that all parts share: the plan, reports, log records, the clock |
 //! | `socket` | listeners, connects, datagrams, and the transfer of bytes |
+//! | `ports` | the source ports of connections to backends |
 //! | `limits` | the limits of the node, of a service, of a backend and of a source |
 //! | `counters` | the counters of each worker, and their sums |
 //! | `balance` | the choice of a backend |
@@ -50,6 +52,8 @@
 mod model;
 
 mod socket;
+
+mod ports;
 
 mod limits;
 

@@ -80,6 +80,7 @@ impl Paths {
         if is_due {
             self.full_table = full_table();
             self.host_due = now + HOST_INTERVAL;
+            proxy.maintain_source_ports();
             let sample = Sample {
                 listeners: tcp_listeners().unwrap_or_default(),
                 loads: proxy.loads(),

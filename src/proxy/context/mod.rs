@@ -27,6 +27,7 @@ use crate::model::plan::{ServiceIndex, ServicePlan};
 use crate::model::record::ConnectionRecord;
 use crate::model::report::{ConnectFailure, ProxyReport, Rejection, ReportLimiter};
 use crate::model::source::{Source, SourceLimits};
+use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
 use crate::socket::flow::TransferBuffers;
 use chinthe_config::{self as config, IpNet, Timeouts};
@@ -59,6 +60,7 @@ pub(crate) struct WorkerContext {
     pub(crate) out_of_resources: bool,
     next_tag: u32,
     source_limit_reports: ReportLimiter,
+    no_port_reports: ReportLimiter,
     /// Time at the start of the current loop.
     pub(crate) now: Time,
 }
@@ -90,6 +92,7 @@ impl WorkerContext {
             out_of_resources: false,
             next_tag: 0,
             source_limit_reports: ReportLimiter::default(),
+            no_port_reports: ReportLimiter::default(),
             now: now(),
         }
     }
@@ -352,16 +355,34 @@ impl WorkerContext {
         }
     }
 
+    /// Counts an attempt that has found no source port. Waiting clients repeat such attempts thousands
+    /// of times per second, so only one per second is reported.
+    #[cold]
+    pub(crate) fn report_no_port(&mut self, target: PoolTarget) {
+        let reason = ConnectFailure::NoPort;
+        if let Some(counters) = self.backend_counters(target.backend) {
+            counters.count_connect_failure(reason);
+        }
+        if self.no_port_reports.is_due(self.now) {
+            self.report(ProxyReport::ConnectFailed {
+                backend: target.backend,
+                address: target.address,
+                reason,
+            });
+        }
+    }
+
     pub(crate) fn connect_time(&mut self, backend: BackendId) -> &mut ConnectTime {
         self.connect_times.entry(backend).or_default()
     }
 }
 
-/// The constant settings of all workers.
+/// The settings and resources that all workers get at their start.
 pub(crate) struct WorkerConfig {
     pub(crate) settings: config::Proxy,
     /// How many pipes each worker may have.
     pub(crate) pipes: usize,
+    pub(crate) source_ports: Arc<SourcePorts>,
     pub(crate) report: Box<dyn Fn(ProxyReport) + Send + Sync>,
     pub(crate) log: Box<dyn Fn(Box<ConnectionRecord>) + Send + Sync>,
 }

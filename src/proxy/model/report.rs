@@ -66,7 +66,8 @@ pub enum ConnectFailure {
     Unreachable,
     /// This host has no route to the backend.
     NoRoute,
-    /// This host uses all its ports for connections to the backend.
+    /// This host has no source port left for the backend. Each worker reports it at most once per
+    /// second.
     NoPort,
     /// Any other error.
     Other,

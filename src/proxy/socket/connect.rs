@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use rustix::io::Errno;
@@ -11,7 +11,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::side::Side;
 use crate::model::report::ConnectFailure;
 use chinthe_config::ProxyHeader;
-use chinthe_wire::proxy_header;
+use chinthe_wire::{any_address, proxy_header};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StartError {
@@ -21,9 +21,11 @@ pub(crate) enum StartError {
     Resources,
 }
 
-/// Starts to connect to `address` without waiting for the answer.
+/// Starts to connect to `address` without waiting for the answer. Without a `source_port` the kernel
+/// chooses one. Fails with [`ConnectFailure::NoPort`] if the kernel refuses that port or finds none.
 pub(crate) fn start(
     address: SocketAddr,
+    source_port: Option<u16>,
     congestion_control: Option<&str>,
 ) -> Result<TcpStream, StartError> {
     let socket = Socket::new(
@@ -37,12 +39,27 @@ pub(crate) fn start(
         // default.
         let _ = socket.set_tcp_congestion(name.as_bytes());
     }
+    if let Some(port) = source_port {
+        let source = SocketAddr::new(any_address(address.ip()), port);
+        // With `SO_REUSEADDR`, connections to other backends can have the same port.
+        socket
+            .set_reuse_address(true)
+            .and_then(|()| socket.bind(&source.into()))
+            .map_err(|_| StartError::Failed(ConnectFailure::NoPort))?;
+    }
     match socket.connect(&address.into()) {
         Ok(()) => {}
         Err(error) if Errno::from_io_error(&error) == Some(Errno::INPROGRESS) => {}
         Err(error) => return Err(start_error(&error)),
     }
     Ok(socket.into())
+}
+
+/// Whether this host has no source address for packets to `address`, for example because IPv6 is
+/// switched off.
+pub(crate) fn lacks_source_address(address: SocketAddr) -> bool {
+    let socket = UdpSocket::bind((any_address(address.ip()), 0));
+    socket.is_ok_and(|socket| socket.connect(address).is_err())
 }
 
 /// A successful connect.
@@ -191,7 +208,7 @@ mod tests {
     fn connect_to(server: impl FnOnce(TcpListener)) -> Result<Connected, ConnectFailure> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let socket = start(address, None).unwrap();
+        let socket = start(address, None, None).unwrap();
         server(listener);
         poll(&mut [PollFd::new(&socket, PollFlags::HUP)], None).unwrap();
         result(&socket, true, address, &mut BTreeSet::new())
@@ -217,7 +234,7 @@ mod tests {
     #[test]
     fn a_congestion_control_that_is_not_allowed_does_not_prevent_a_connect() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        start(listener.local_addr().unwrap(), Some("none_such")).unwrap();
+        start(listener.local_addr().unwrap(), None, Some("none_such")).unwrap();
     }
 
     #[test]

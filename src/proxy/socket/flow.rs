@@ -41,6 +41,9 @@ impl TransferBuffers {
 pub(crate) struct Flow {
     state: FlowState,
     method: Method,
+    read_ahead: ReadAhead,
+    /// The target got the end of the stream before it had sent its own.
+    has_ended_first: bool,
     /// Data that the target has not accepted yet. Nothing is read until it is written.
     unsent: Option<Box<Unsent>>,
 }
@@ -151,6 +154,7 @@ impl Flow {
                     // After a reset, closing the socket informs the target.
                     if !is_last && !from.is_reset {
                         to.shut_down_write();
+                        self.has_ended_first = !to.has_ended();
                     }
                     self.state = FlowState::Done;
                 }
@@ -202,6 +206,11 @@ impl Flow {
     /// Whether the target has not accepted all data.
     pub(crate) fn is_blocked(&self) -> bool {
         self.unsent.is_some()
+    }
+
+    /// Whether the target got the end of the stream before it had sent its own.
+    pub(crate) fn has_ended_first(&self) -> bool {
+        self.has_ended_first
     }
 
     /// Whether reading and writing have ended.

@@ -1,6 +1,7 @@
 //! One attempt to connect to one backend.
 
 use crate::limits::load::BackendPermit;
+use crate::ports::Lease;
 use crate::socket::side::Side;
 use chinthe_core::{PoolTarget, Time};
 
@@ -10,6 +11,8 @@ pub(crate) struct ConnectAttempt {
     pub(crate) target: PoolTarget,
     pub(crate) permit: BackendPermit,
     pub(crate) side: Side,
+    /// Only if the backend is busy.
+    pub(crate) source_port: Option<Box<Lease>>,
     pub(crate) started: Time,
     /// When the answer takes much longer than usual. `None` after that was reported.
     pub(crate) overdue_at: Option<Time>,

@@ -21,6 +21,7 @@ use crate::model::record::{CloseReason, ConnectionRecord, OpenConnection, Served
 use crate::model::report::{ConnectFailure, ProxyReport, Rejection};
 use crate::model::source::Source;
 use crate::model::ticket::Ticket;
+use crate::ports::{Lease, Request};
 use crate::socket::connect::{Connected, StartError};
 use crate::socket::side::Side;
 use crate::socket::token::EventSource;
@@ -46,7 +47,7 @@ pub(crate) struct Connection {
     client: Side,
     stage: Stage,
     accepted_at: Time,
-    /// Only with limits per source or a PROXY header. Boxed to keep connections small.
+    /// Only with limits per source, a PROXY header or a busy backend. Boxed to keep connections small.
     origin: Option<Box<Origin>>,
     /// Only with a connection log.
     record: Option<Box<ConnectionRecord>>,
@@ -67,7 +68,8 @@ enum Stage {
     /// The backends are full, drained or unchecked. This lasts for the queue timeout at most.
     Queued(Box<Queued>),
     /// The backends that the client may get have failed, but their health checks count them as up.
-    /// The client tries them again and again, for [`Connection::retry_time`].
+    /// The client tries them again and again, for [`Connection::retry_time`]. A client without a source
+    /// port waits here, too.
     AwaitingVerdict {
         retry_at: Time,
         queued_for: Duration,
@@ -96,6 +98,10 @@ const LOST_SYN_TIME: Duration = Duration::from_millis(1500);
 /// makes as many attempts with its default `retries`.
 const ATTEMPTS_AFTER_END_OF_STREAM: u32 = 4;
 
+/// A client waits this long for a source port. Reused ports return after a second. A longer wait
+/// would serve no more clients, and they would fill the node's limit of connections.
+const PORT_WAIT: Duration = Duration::from_secs(2);
+
 #[derive(Debug)]
 struct Connecting {
     selection: BackendSelection,
@@ -105,6 +111,8 @@ struct Connecting {
     pools_version: u64,
     /// The time that the client has spent in the queue. It doesn't shorten the wait for a verdict.
     queued_for: Duration,
+    /// The next attempt repeats one that has failed from a reused source port.
+    prefers_fresh_port: bool,
 }
 
 const CLIENT_GONE: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ClientGone));
@@ -118,13 +126,15 @@ const KEEPALIVE_AGE: Duration = Duration::from_secs(1);
 
 const NO_HEADER: Outcome = Outcome::Close(CloseReason::Rejected(Rejection::ProxyHeader));
 
-/// Where a connection comes from.
+/// Where a connection comes from, on the side of the client and on that of the backend.
 #[derive(Debug, Default)]
 struct Origin {
     /// Only with limits per source.
     permit: Option<SourcePermit>,
     /// The addresses of client and target in the PROXY header.
     announced: Option<(SocketAddr, SocketAddr)>,
+    /// Only if the backend is busy.
+    source_port: Option<Box<Lease>>,
 }
 
 impl Connection {
@@ -162,7 +172,7 @@ impl Connection {
                 Ok(permit) => {
                     origin = Some(Box::new(Origin {
                         permit,
-                        announced: None,
+                        ..Origin::default()
                     }));
                 }
                 Err(rejection) => {
@@ -501,7 +511,14 @@ impl Connection {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
-                relay.close(self.client, end, ending, self.reply);
+                let backend = relay.endpoint().address;
+                let state = relay.close(self.client, end, ending, self.reply);
+                let lease = self
+                    .origin
+                    .as_mut()
+                    .and_then(|origin| origin.source_port.take());
+                let ports = &context.config.source_ports;
+                ports.record_close(backend, lease, state, context.now);
             }
         }
         context.serve_backend_queue(self.service);
@@ -578,6 +595,7 @@ impl Connection {
             attempt: None,
             pools_version,
             queued_for,
+            prefers_fresh_port: false,
         }));
     }
 
@@ -609,6 +627,29 @@ impl Connection {
         } else {
             Outcome::Wait
         }
+    }
+
+    /// Pauses until the next attempts of a client that has found no source port. Unlike a client that
+    /// waits for a verdict, it doesn't try again each time that another one connects.
+    #[cold]
+    fn await_port(&mut self, context: &WorkerContext) -> Outcome {
+        let Stage::Connecting(connecting) = &self.stage else {
+            return Outcome::Wait;
+        };
+        let queued_for = connecting.queued_for;
+        let retry_at = context.now + RETRY_PAUSE;
+        if retry_at >= self.accepted_at + queued_for + self.retry_time(context).min(PORT_WAIT) {
+            return Outcome::Close(CloseReason::Rejected(Rejection::Resources));
+        }
+        if self.client.has_left() {
+            return CLIENT_GONE;
+        }
+        self.stage = Stage::AwaitingVerdict {
+            retry_at,
+            queued_for,
+        };
+        context.counters(self.service).waiting.add(1);
+        Outcome::Wait
     }
 
     fn verdict_deadline(&self, queued_for: Duration, context: &WorkerContext) -> Time {
@@ -790,27 +831,40 @@ impl Connection {
             return Outcome::Wait;
         };
         let selection = &mut connecting.selection;
+        let mut prefers_fresh = std::mem::take(&mut connecting.prefers_fresh_port);
+        let mut lacks_port = false;
         loop {
             let Some((target, permit)) = chosen.take().or_else(|| selection.next(&context.pools))
             else {
-                return if selection.has_tried_all(&context.pools) {
-                    self.await_verdict(slot, context)
-                } else {
+                return if !selection.has_tried_all(&context.pools) {
                     self.join_queue(slot, context)
+                } else if lacks_port {
+                    self.await_port(context)
+                } else {
+                    self.await_verdict(slot, context)
                 };
             };
             let tag = context.next_tag();
             let token = EventSource::Connection { slot, tag }.token();
-            let congestion_control = context.config.settings.congestion_control.as_deref();
-            let address =
-                context.destination(service, &target, || self.client.socket().local_addr().ok());
-            let side = connect::start(address, congestion_control).and_then(|socket| {
-                Side::connecting(socket, &context.registry, token, tag)
-                    .map_err(|_| StartError::Resources)
+            let request = Request {
+                backend: target.address,
+                destination: context
+                    .destination(service, &target, || self.client.socket().local_addr().ok()),
+                open: permit.open(),
+                prefers_fresh: std::mem::take(&mut prefers_fresh),
+                congestion_control: context.config.settings.congestion_control.as_deref(),
+                now: context.now,
+            };
+            let started = context.config.source_ports.connect(&request);
+            let side = started.and_then(|(socket, source_port)| {
+                match Side::connecting(socket, &context.registry, token, tag) {
+                    Ok(side) => Ok((side, source_port)),
+                    Err(_) => Err(StartError::Resources),
+                }
             });
             match side {
-                Ok(side) => {
-                    if selection.is_retry() {
+                Ok((side, source_port)) => {
+                    if selection.is_retry() || request.prefers_fresh {
                         context.count_retry(service, self.record.as_deref_mut());
                     }
                     let started = context.now;
@@ -821,6 +875,7 @@ impl Connection {
                         target,
                         permit,
                         side,
+                        source_port,
                         started,
                         overdue_at,
                         times_out_at,
@@ -833,7 +888,12 @@ impl Connection {
                 }
                 Err(StartError::Failed(reason)) => {
                     selection.exclude(target);
-                    context.report_connect_failure(self.service, target, reason);
+                    if reason == ConnectFailure::NoPort {
+                        lacks_port = true;
+                        context.report_no_port(target);
+                    } else {
+                        context.report_connect_failure(self.service, target, reason);
+                    }
                     drop(permit);
                     context.serve_backend_queue(service);
                 }
@@ -849,12 +909,16 @@ impl Connection {
             target,
             permit,
             mut side,
+            source_port,
             started,
             ..
         }) = connecting.attempt.take()
         else {
             return;
         };
+        if source_port.is_some() {
+            self.origin.get_or_insert_default().source_port = source_port;
+        }
         if let Some(header) = target.proxy_header {
             connect::send_header(header, self.addresses(), &mut side);
         }
@@ -880,12 +944,35 @@ impl Connection {
         self.stage = Stage::Relaying(Relay::new(side, counters, context.now));
     }
 
+    /// Repeats a failed or overdue attempt if its reused source port may be the cause. That is no
+    /// failure of the backend. Returns `None` if the attempt stays as it is.
+    fn retry_from_fresh_port(
+        &mut self,
+        slot: usize,
+        context: &mut WorkerContext,
+    ) -> Option<Outcome> {
+        let Stage::Connecting(connecting) = &mut self.stage else {
+            return None;
+        };
+        let source_port = connecting.attempt.as_mut()?.source_port.as_mut()?;
+        if !source_port.record_failure(context.now) {
+            return None;
+        }
+        let attempt = connecting.attempt.take()?;
+        attempt.side.reset();
+        connecting.prefers_fresh_port = true;
+        Some(self.connect(Some((attempt.target, attempt.permit)), slot, context))
+    }
+
     fn retry_after_failure(
         &mut self,
         reason: ConnectFailure,
         slot: usize,
         context: &mut WorkerContext,
     ) -> Outcome {
+        if let Some(outcome) = self.retry_from_fresh_port(slot, context) {
+            return outcome;
+        }
         let retry_time = self.retry_time(context).max(LOST_SYN_TIME);
         let Stage::Connecting(connecting) = &mut self.stage else {
             return Outcome::Wait;
@@ -915,6 +1002,9 @@ impl Connection {
 
     /// Gives up an overdue attempt if another backend is left. Otherwise the attempt continues.
     fn retry_after_delay(&mut self, slot: usize, context: &mut WorkerContext) -> Outcome {
+        if let Some(outcome) = self.retry_from_fresh_port(slot, context) {
+            return outcome;
+        }
         let Stage::Connecting(connecting) = &mut self.stage else {
             return Outcome::Wait;
         };

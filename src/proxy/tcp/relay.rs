@@ -8,6 +8,7 @@ use crate::context::WorkerContext;
 use crate::counters::worker::TargetCounters;
 use crate::model::ending::{Ending, Reply};
 use crate::model::record::{Bytes, CloseReason};
+use crate::ports::PortState;
 use crate::socket::flow::{Flow, Progress};
 use crate::socket::side::Side;
 use chinthe_config::Timeouts;
@@ -215,8 +216,15 @@ impl Relay {
         self.counters.load.open()
     }
 
-    /// Closes both sides. A reset is passed on, and a stream that is cut ends with one.
-    pub(crate) fn close(self, client: Side, end: CloseReason, ending: Ending, reply: Reply) {
+    /// Closes both sides. A reset is passed on, and a stream that is cut ends with one. Returns the
+    /// state of the source port towards the backend.
+    pub(crate) fn close(
+        self,
+        client: Side,
+        end: CloseReason,
+        ending: Ending,
+        reply: Reply,
+    ) -> PortState {
         self.counters.backend.count_ending(ending);
         if reply == Reply::Awaited {
             self.counters.count_unanswered();
@@ -224,13 +232,25 @@ impl Relay {
         self.counters.backend.active.subtract_one();
         self.counters.load.remove_one();
         match (client.is_reset, self.backend.is_reset) {
-            (true, true) => {}
-            (true, false) => self.backend.reset(),
-            (false, true) => client.reset(),
+            (true, true) => PortState::Free,
+            (true, false) => {
+                self.backend.reset();
+                PortState::Free
+            }
+            (false, true) => {
+                client.reset();
+                PortState::Free
+            }
             (false, false) if self.is_done() => {
                 if !client.has_ended() {
                     // After the client's timeout, the proxy has not read what the client sent.
                     client.close_gracefully();
+                }
+                // A read can find the backend's end of stream before epoll reports it.
+                if self.upload.has_ended_first() {
+                    PortState::TimeWait
+                } else {
+                    PortState::Free
                 }
             }
             (false, false) => {
@@ -238,12 +258,19 @@ impl Relay {
                     matches!(end, CloseReason::ClientTimeout | CloseReason::ServerTimeout);
                 let is_idle =
                     is_timeout && !self.upload.is_blocked() && !self.download.is_blocked();
+                let is_half_closed =
+                    (is_idle || self.upload.is_done()) && !self.backend.has_ended();
                 for (side, flow) in [(client, self.download), (self.backend, self.upload)] {
                     if is_idle || flow.is_done() {
                         side.close_gracefully();
                     } else {
                         side.reset();
                     }
+                }
+                if is_half_closed {
+                    PortState::HalfClosed
+                } else {
+                    PortState::Free
                 }
             }
         }

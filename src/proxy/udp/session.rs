@@ -20,6 +20,7 @@ use crate::limits::sources::SourcePermit;
 use crate::model::plan::ServiceIndex;
 use crate::model::record::{Bytes, CloseReason, ConnectionRecord, Served};
 use crate::model::report::{ConnectFailure, Rejection};
+use crate::ports::range::PortRange;
 use crate::socket::connect::{StartError, start_error};
 use crate::socket::datagram;
 use chinthe_core::{PoolTarget, Time};
@@ -75,17 +76,8 @@ struct BackendSide {
 
 /// Each session needs a local port. A quarter of them stays free for health checks and name
 /// lookups.
-pub(crate) fn usable_ports() -> usize {
-    const DEFAULT_PORTS: usize = 28_232;
-    let range =
-        std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
-    let mut ends = range
-        .split_whitespace()
-        .filter_map(|port| port.parse::<usize>().ok());
-    let ports = ends
-        .next()
-        .zip(ends.next())
-        .map_or(DEFAULT_PORTS, |(first, last)| last.abs_diff(first) + 1);
+pub(crate) fn usable_ports(range: &PortRange) -> usize {
+    let ports = range.usable().count();
     ports - ports / 4
 }
 
