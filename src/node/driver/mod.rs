@@ -406,7 +406,7 @@ impl Driver {
                     self.report.count_messages(Channel::Connections, "out", 1);
                 }
                 ForwarderReport::State(state) => {
-                    self.services.forwarding.set_state(state);
+                    self.services.forwarding.set_state(state, clock::now());
                     self.services.count_other_connections();
                 }
             }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use super::traffic::TrafficWatch;
 use chinthe_core::{BackendId, Core, Mac, ServiceId, Time, VipId};
 use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
@@ -72,12 +73,11 @@ struct Refused {
 }
 
 impl Incidents {
-    /// The problems of the node as a whole. `peer_at` names the node at an address. `shortage_at`:
-    /// when the proxy last lacked file descriptors or memory.
+    /// The problems of the node as a whole. `peer_at` names the node at an address.
     pub(crate) fn problems(
         &self,
         peer_at: impl Fn(IpAddr) -> Peer,
-        shortage_at: Option<Time>,
+        traffic: &TrafficWatch,
         now: Time,
     ) -> Vec<Problem> {
         let refused = self
@@ -86,9 +86,12 @@ impl Incidents {
         let drops_copies = self
             .copies_dropped_at
             .is_some_and(|at| now.since(at) < DROPS_COUNT_FOR);
-        let lacks_resources = self
+        // A health check without a source port fails like one without a file descriptor.
+        let of_checks = self
             .out_of_resources
-            .max(shortage_at)
+            .filter(|_| !traffic.may_lack_ports(now));
+        let lacks_resources = of_checks
+            .max(traffic.shortage_at)
             .is_some_and(|at| now.since(at) < RECENT);
         let mut problems: Vec<_> = refused.collect();
         if drops_copies {
@@ -372,7 +375,7 @@ mod tests {
     #[test]
     fn a_shortage_counts_for_ten_seconds() {
         let incidents = Incidents::default();
-        let mut traffic = super::super::traffic::TrafficWatch::default();
+        let mut traffic = TrafficWatch::default();
         let counts = [(0, 1), (2, 2), (2, 11), (2, 12)].map(|(shortages, second)| {
             traffic.update(
                 &chinthe_proxy::Counters {
@@ -382,7 +385,7 @@ mod tests {
                 at(second),
             );
             incidents
-                .problems(|_| unreachable!(), traffic.shortage_at, at(second))
+                .problems(|_| unreachable!(), &traffic, at(second))
                 .len()
         });
         assert_eq!(counts, [0, 1, 1, 0]);

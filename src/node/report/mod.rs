@@ -175,7 +175,7 @@ impl Reporter {
             knows_subnet: guard.knows_subnet(id),
             foreign_address: guard.foreign_address(id).map(str::to_owned),
         };
-        let problems = services.problems(core).chain(guard.problems(core));
+        let problems = services.problems(core, now).chain(guard.problems(core));
         self.status.publish(Snapshot {
             core: core.clone(),
             node: node.clone(),

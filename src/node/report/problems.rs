@@ -93,7 +93,7 @@ impl Search<'_> {
         found.extend(
             snapshot
                 .incidents
-                .problems(peer_at, self.traffic.shortage_at, snapshot.now),
+                .problems(peer_at, self.traffic, snapshot.now),
         );
         for peer in snapshot.missing_nodes() {
             // A node whose messages are refused is reported only with that reason.
@@ -576,7 +576,10 @@ impl Search<'_> {
         }
 
         self.in_listen(configured);
-        self.in_limits(service, configured);
+        // The clients that wait for a source port may fill the service's limit.
+        if !self.in_source_ports(service) {
+            self.in_limits(service, configured);
+        }
         self.in_replies(service);
         for backend in service.backends() {
             let should_serve =
@@ -587,6 +590,20 @@ impl Search<'_> {
                 });
             }
         }
+    }
+
+    /// Reports each backend for which the proxy lacks source ports. Returns whether there is one.
+    fn in_source_ports(&mut self, service: &Service) -> bool {
+        let before = self.found.len();
+        for backend in service.backends() {
+            if self.traffic.lacks_ports(backend.id(), self.snapshot.now) {
+                self.found.push(Problem::FewSourcePorts {
+                    backend: (service, backend).into(),
+                    vip: None,
+                });
+            }
+        }
+        self.found.len() > before
     }
 
     fn in_vip_addresses(&mut self) {

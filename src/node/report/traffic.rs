@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::incidents::RECENT;
 use chinthe_config::Config;
 use chinthe_core::{BackendId, Core, EndpointId, Time, VipId};
-use chinthe_proxy::{BackendCounters, Counters, Streak};
+use chinthe_proxy::{BackendCounters, ConnectFailure, Counters, Streak};
 
 /// A backend is silent after this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
@@ -16,6 +16,8 @@ const SILENT_TIME: Duration = Duration::from_secs(10);
 /// A backend counts as refusing for this long after its last failed connect. Without a further
 /// client, nothing would show its repair.
 const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
+/// A closed connection keeps its source port for this long at most.
+const TIME_WAIT: Duration = Duration::from_secs(66);
 
 /// What the proxy's counters have shown lately.
 #[derive(Debug, Default)]
@@ -115,6 +117,25 @@ impl TrafficWatch {
             .is_some_and(|(_, since)| *since <= time)
     }
 
+    /// Whether the proxy has lately found no source port for the backend.
+    pub(crate) fn lacks_ports(&self, backend: BackendId, now: Time) -> bool {
+        self.refusals
+            .get(&backend)
+            .and_then(|refusals| refusals.no_port_at)
+            .is_some_and(|at| now.since(at) < RECENT)
+    }
+
+    /// Whether the source ports for some backend may still be used up.
+    pub(crate) fn may_lack_ports(&self, now: Time) -> bool {
+        let times = self
+            .refusals
+            .values()
+            .filter_map(|refusals| refusals.no_port_at);
+        times
+            .max()
+            .is_some_and(|at| now.since(at) < TIME_WAIT + RECENT)
+    }
+
     /// Whether all connects to a backend have failed for a while, however few they were.
     pub(crate) fn is_refusing(&self, backend: BackendId) -> bool {
         let period = self
@@ -149,11 +170,18 @@ struct Refusals {
     successes: u64,
     failures: u64,
     period: Option<Period>,
+    /// The connects that have found no source port. They are no failures of the backend.
+    no_ports: u64,
+    no_port_at: Option<Time>,
 }
 
 impl Refusals {
     fn update(&mut self, counted: &BackendCounters, now: Time) {
-        let failures: u64 = counted.connect_failures.iter().sum();
+        let no_ports = counted.connect_failures[ConnectFailure::NoPort as usize];
+        if std::mem::replace(&mut self.no_ports, no_ports) < no_ports {
+            self.no_port_at = Some(now);
+        }
+        let failures = counted.connect_failures.iter().sum::<u64>() - no_ports;
         self.period
             .take_if(|period| now.since(period.last) > REFUSAL_COUNTS_FOR);
         if counted.connections == self.successes {

@@ -3,7 +3,7 @@
 //!
 //! The kernel continues to forward without a forwarder. Only changes wait for the next one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -29,9 +29,40 @@ use chinthe_report::telemetry::Event;
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a forwarder that is not needed any more has to remove its rules and connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A problem is reported from this many connections between one VIP and one backend, because the
-/// kernel's search for a free SNAT port can then fail.
-const CROWDED: usize = 40_000;
+/// A problem is reported from this many open and closed connections between one VIP and one backend,
+/// because the kernel's search for a free SNAT port can then fail.
+const CROWDED: u64 = 40_000;
+/// A closed connection keeps its SNAT port for this long: the default of
+/// `nf_conntrack_tcp_timeout_time_wait`.
+const TIME_WAIT: Duration = Duration::from_secs(120);
+/// The connections that close within this time are counted together.
+const CLOSED_STEP: Duration = Duration::from_secs(5);
+
+/// The connections from one frontend to one backend that have closed lately: the beginning of each
+/// step, and their number. The oldest step comes first.
+#[derive(Default)]
+struct Closed(VecDeque<(Time, u64)>);
+
+impl Closed {
+    fn add(&mut self, count: u64, now: Time) {
+        match self.0.back_mut() {
+            Some((since, sum)) if now.since(*since) < CLOSED_STEP => *sum += count,
+            Some(_) | None => {
+                self.0.retain(|(since, _)| now.since(*since) < TIME_WAIT);
+                self.0.push_back((now, count));
+            }
+        }
+    }
+
+    /// How many of the connections still have their source port.
+    fn waiting(&self, now: Time) -> u64 {
+        let recent = self
+            .0
+            .iter()
+            .filter(|(since, _)| now.since(*since) < TIME_WAIT);
+        recent.map(|(_, count)| count).sum()
+    }
+}
 
 /// A backend that has few source ports left at an address of a VIP.
 pub(super) struct CrowdedBackend {
@@ -68,6 +99,8 @@ pub(crate) struct Forwarding {
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
     /// How many forwarded connections have begun on this node, by service and backend.
     pub(super) begun: Forwarded,
+    /// The closed connections, by frontend address and backend address.
+    closed: BTreeMap<(SocketAddr, SocketAddr), Closed>,
     /// The addresses of all nodes that have been peers.
     nodes: BTreeSet<IpAddr>,
     /// A cache of whether a backend's address belongs to this machine, because each lookup takes
@@ -356,7 +389,7 @@ impl Forwarding {
 
     /// Stores the state that the forwarder has reported, and adds its new connections to the
     /// totals.
-    pub(crate) fn set_state(&mut self, state: ForwarderState) {
+    pub(crate) fn set_state(&mut self, state: ForwarderState, now: Time) {
         if state.missing != self.state.missing {
             match &state.missing {
                 None => Event::ForwardingUp {}.emit(),
@@ -381,7 +414,27 @@ impl Forwarding {
             .collect();
         self.owners
             .retain(|(_, backend), _| in_use.contains(backend));
+        self.count_closed(&state.counts, now);
         self.state = state;
+    }
+
+    /// Records the connections that were open at the previous report or have begun since, and that
+    /// are not open in `counts`.
+    fn count_closed(&mut self, counts: &[Count], now: Time) {
+        let key = |count: &Count| (count.frontend, count.backend);
+        let before = self.state.counts.iter();
+        let mut closed: BTreeMap<_, _> = before.map(|count| (key(count), count.open)).collect();
+        for count in counts {
+            let number = closed.entry(key(count)).or_default();
+            // Replicas add to the open connections without having begun here.
+            *number = (*number + count.begun).saturating_sub(count.open);
+        }
+        self.closed.retain(|_, closed| closed.waiting(now) > 0);
+        for (key, number) in closed {
+            if number > 0 {
+                self.closed.entry(key).or_default().add(number, now);
+            }
+        }
     }
 
     /// Passes a replication message from the peer at `from` on to this node's forwarder.
@@ -450,7 +503,7 @@ impl Forwarding {
         })
     }
 
-    pub(crate) fn problems(&self, core: &Core) -> Vec<Problem> {
+    pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<Problem> {
         if !self.is_needed() {
             return Vec::new();
         }
@@ -479,10 +532,10 @@ impl Forwarding {
                 address,
             })
         });
-        let crowded = self.crowded_backends().filter_map(|crowded| {
+        let crowded = self.crowded_backends(now).filter_map(|crowded| {
             Some(Problem::FewSourcePorts {
                 backend: core.backend(crowded.backend)?.into(),
-                vip: crowded.vip,
+                vip: Some(crowded.vip),
             })
         });
         let obstructed = self
@@ -516,22 +569,29 @@ impl Forwarding {
     }
 
     /// The backends that have few source ports left at an address of a VIP.
-    pub(super) fn crowded_backends(&self) -> impl Iterator<Item = CrowdedBackend> {
-        // Services with the same VIP and the same backend share their source ports.
-        let ports = |count: &Count| (count.frontend.ip(), count.backend);
-        let mut used = BTreeMap::new();
+    pub(super) fn crowded_backends(&self, now: Time) -> impl Iterator<Item = CrowdedBackend> {
+        let mut users = BTreeMap::new();
         for count in &self.state.counts {
-            *used.entry(ports(count)).or_insert(0) += count.open as usize;
+            users.insert((count.frontend, count.backend), count.open);
         }
-        let crowded = self
-            .own_counts()
-            .filter(move |count| used[&ports(count)] >= CROWDED);
-        crowded.filter_map(|count| {
-            let &(service, backend) = self.owners.get(&(count.frontend, count.backend))?;
+        for (key, closed) in &self.closed {
+            *users.entry(*key).or_default() += closed.waiting(now);
+        }
+        // Services with the same VIP and the same backend share their source ports.
+        let mut used = BTreeMap::new();
+        for ((frontend, backend), ports) in &users {
+            *used.entry((frontend.ip(), *backend)).or_insert(0) += ports;
+        }
+        let crowded = users.into_keys().filter(move |(frontend, backend)| {
+            self.desired.held.contains(&frontend.ip())
+                && used[&(frontend.ip(), *backend)] >= CROWDED
+        });
+        crowded.filter_map(|(frontend, address)| {
+            let &(service, backend) = self.owners.get(&(frontend, address))?;
             Some(CrowdedBackend {
                 service,
                 backend,
-                vip: count.frontend.ip(),
+                vip: frontend.ip(),
             })
         })
     }
@@ -699,11 +759,12 @@ mod tests {
                     ..own
                 },
             ];
-            forwarding.set_state(ForwarderState {
+            let state = ForwarderState {
                 counts,
                 ..ForwarderState::default()
-            });
-            let problems = forwarding.problems(&core);
+            };
+            forwarding.set_state(state, Time::ZERO);
+            let problems = forwarding.problems(&core, Time::ZERO);
             let is_named = matches!(
                 &problems[..], [Problem::FewSourcePorts { backend, .. }] if backend.to_string() == "dns/a"
             );
@@ -712,6 +773,37 @@ mod tests {
                 forwarding.status().unwrap().replicas,
                 if is_held { 0 } else { open + 20_000 }
             );
+        }
+    }
+
+    #[test]
+    fn a_closed_connection_keeps_its_source_port_for_two_minutes_and_counts_once() {
+        let frontend: SocketAddr = "192.0.2.69:80".parse().unwrap();
+        let backend = "198.51.100.1:80".parse().unwrap();
+        let mut forwarding = Forwarding::new(1);
+        forwarding.desired.held.insert(frontend.ip());
+        for (second, begun, open, expected) in [
+            (0, 30_000, 30_000, false),
+            (10, 0, 0, false),
+            (20, 10_000, 1, true),
+            (129, 0, 1, true),
+            (130, 0, 1, false),
+        ] {
+            let now = Time::ZERO + Duration::from_secs(second);
+            let owner = (ServiceId(1), BackendId(1));
+            forwarding.owners.insert((frontend, backend), owner);
+            let state = ForwarderState {
+                counts: vec![Count {
+                    frontend,
+                    backend,
+                    open,
+                    begun,
+                }],
+                ..ForwarderState::default()
+            };
+            forwarding.set_state(state, now);
+            let is_crowded = forwarding.crowded_backends(now).next().is_some();
+            assert_eq!(is_crowded, expected, "after {second} s");
         }
     }
 
@@ -733,10 +825,11 @@ mod tests {
                     begun,
                 })
                 .collect();
-            forwarding.set_state(ForwarderState {
+            let state = ForwarderState {
                 counts,
                 ..ForwarderState::default()
-            });
+            };
+            forwarding.set_state(state, Time::ZERO);
             let traffic = forwarding.counts().0[&owner];
             ((traffic.begun, traffic.open), forwarding.owners.len())
         };

@@ -225,7 +225,7 @@ impl Services {
         self.old_daemons.abandon_connections(addresses);
     }
 
-    pub(crate) fn problems(&self, core: &Core) -> impl Iterator<Item = Problem> {
+    pub(crate) fn problems(&self, core: &Core, now: Time) -> impl Iterator<Item = Problem> {
         let missing = self
             .listeners
             .failures
@@ -237,7 +237,7 @@ impl Services {
                 })
             });
         missing
-            .chain(self.forwarding.problems(core))
+            .chain(self.forwarding.problems(core, now))
             .chain(self.paths.problems(core))
     }
 }

@@ -86,7 +86,7 @@ impl Paths {
                 loads: proxy.loads(),
                 blocked: forwarding.blocked_services().collect(),
                 crowded: forwarding
-                    .crowded_backends()
+                    .crowded_backends(now)
                     .map(|crowded| crowded.service)
                     .collect(),
             };

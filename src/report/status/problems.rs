@@ -200,8 +200,8 @@ problems! {
     BackendOnNode(backend: BackendName, address: IpAddr) "backend_on_node" Degraded Node after 0 s:
         "A backend of a service with `forward = \"kernel\"` has an address of a node. It gets no clients."
         => backend::backend_on_node;
-    FewSourcePorts(backend: BackendName, vip: IpAddr) "few_source_ports" Degraded Node after 1 s:
-        "A backend of a service with `forward = \"kernel\"` has 40,000 connections through one VIP. The kernel may find no source port for new ones."
+    FewSourcePorts(backend: BackendName, vip: Option<IpAddr>) "few_source_ports" Degraded Node after 1 s:
+        "The proxy has found no source port for a backend. With `forward = \"kernel\"`: a backend has 40,000 connections through one VIP that are open, or have closed in the last two minutes."
         => backend::few_source_ports;
     DrainingBlocked() "draining_blocked" Degraded Node after 0 s:
         "The firewall of a new holder drops the packets of connections that are still open on the old holder."

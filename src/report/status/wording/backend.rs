@@ -16,12 +16,22 @@ pub(crate) fn backend_on_node(_node: &str, backend: &BackendName, address: &IpAd
     )
 }
 
-pub(crate) fn few_source_ports(node: &str, backend: &BackendName, vip: &IpAddr) -> Wording {
+/// `vip` is the source address with `forward = "kernel"`, and `None` for the proxy.
+pub(crate) fn few_source_ports(node: &str, backend: &BackendName, vip: &Option<IpAddr>) -> Wording {
+    let Some(vip) = vip else {
+        return Wording::of_node(
+            format!(
+                "`{node}` has run out of source ports for its connections to the backend `{backend}`; new clients wait, get another backend, or are closed"
+            ),
+            "add backend addresses, or widen `net.ipv4.ip_local_port_range`; the ports of closed connections can be reused only if \
+                the node and the backend have TCP timestamps (`net.ipv4.tcp_timestamps`), and no firewall between them drops such connections",
+        );
+    };
     Wording::of_node(
         format!(
             "`{node}` is running out of source ports for its connections from {vip} to the backend `{backend}`; new clients may get no answer"
         ),
-        "add backend addresses or VIPs; for UDP, a shorter `timeout.client` helps, too",
+        "add backend addresses or VIPs, or use `forward = \"proxy\"`; a closed connection keeps its port for two minutes",
     )
 }
 
