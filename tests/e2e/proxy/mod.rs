@@ -8,6 +8,7 @@ mod health_checks;
 mod one_writer;
 mod postgres_switchover;
 mod shared_ports;
+mod sustained;
 mod udp;
 
 use crate::support::harness::Test;
@@ -17,6 +18,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     health_checks::TESTS,
     backend_names::TESTS,
     connections::TESTS,
+    sustained::TESTS,
     udp::TESTS,
     dns::TESTS,
     shared_ports::TESTS,
