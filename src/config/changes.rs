@@ -9,8 +9,9 @@ use std::fmt::Write as _;
 
 use sha2::{Digest, Sha256};
 
+use crate::file::default_scalar;
 use crate::model::{Config, Identity, ValueKey, Values};
-use crate::options::{self as key, AppliedBy, Kind, SETTINGS};
+use crate::options::{self as key, AppliedBy, Kind, SETTINGS, Setting};
 
 /// Options that may differ between nodes, and are not part of the digest. Two nodes on one host
 /// need their own `listen` and `socket`.
@@ -45,7 +46,7 @@ impl Values {
             .iter()
             .filter(|(key, _)| (key.path, &key.owner) == (option.path, &option.owner));
         let (all, named): (Vec<_>, Vec<_>) = of_option
-            .map(|(key, value)| (key.part.as_str(), value.as_str()))
+            .map(|(key, value)| (key.part.as_str(), value.exact.as_str()))
             .partition(|(part, _)| part.is_empty());
         // An entry of `cluster.nodes` also applies if it has this node's address.
         let address = me.address.to_string();
@@ -54,6 +55,45 @@ impl Values {
             .filter(|(part, value)| *part == me.name || *value == address)
             .collect();
         if own.is_empty() { all } else { own }
+    }
+
+    /// The value of an option for a list of changes. That is the default if the file doesn't set it.
+    fn shown(&self, option: &ValueKey) -> String {
+        let of_all_nodes = ValueKey {
+            part: String::new(),
+            ..option.clone()
+        };
+        let is_per_node = option.part != ValueKey::SERVER_CHECK;
+        let inherited = || self.0.get(&of_all_nodes).filter(|_| is_per_node);
+        if let Some(value) = self.0.get(option).or_else(inherited) {
+            return value.shown.clone();
+        }
+        let default = option.setting().and_then(default_scalar);
+        default.map_or_else(|| "none".to_owned(), |value| value.to_string())
+    }
+
+    /// Where a VIP, service or backend is, such as ` at 192.0.2.11:80`. Empty for other tables.
+    fn location(&self, table: &str, name: &str) -> String {
+        let options = [
+            key::VIP_ADDRESS.setting,
+            key::SERVICE_LISTEN.setting,
+            key::SERVICE_BACKEND_ADDRESS.setting,
+        ];
+        let Some(option) = options.iter().find(|option| option.table() == table) else {
+            return String::new();
+        };
+        let first = ValueKey {
+            path: option.path,
+            owner: name.to_owned(),
+            part: String::new(),
+        };
+        let values: Vec<_> = self
+            .0
+            .range(first..)
+            .take_while(|(key, _)| key.path == option.path && key.owner == name)
+            .map(|(_, value)| value.shown.as_str())
+            .collect();
+        format!(" at {}", values.join(", "))
     }
 }
 
@@ -71,9 +111,42 @@ impl ValueKey {
         &self.path[..end]
     }
 
+    fn setting(&self) -> Option<&'static Setting> {
+        let mut settings = SETTINGS.iter();
+        settings
+            .find(|setting| setting.path == self.path)
+            .map(|setting| &**setting)
+    }
+
+    /// The change of this option, such as `web/web1: weight 1 -> 5`.
+    fn describe(&self, before: &Values, after: &Values) -> String {
+        let Self { path, owner, part } = self;
+        let option = if owner.is_empty() {
+            (*path).to_owned()
+        } else if part == Self::SERVER_CHECK && *path == key::CHECK_COMMAND.setting.path {
+            format!("{owner}: test")
+        } else {
+            format!("{owner}: {}", &path[self.table().len() + 1..])
+        };
+        let is_address = *path == key::VIP_ADDRESS.setting.path;
+        let is_per_node = self
+            .setting()
+            .is_some_and(|setting| matches!(setting.kind, Kind::PerNode(_) | Kind::ByNode(_)));
+        let old = before.shown(self);
+        let new = after.shown(self);
+        if is_address && !before.0.contains_key(self) {
+            format!("{option} {new} added")
+        } else if is_address && !after.0.contains_key(self) {
+            format!("{option} {old} removed")
+        } else if is_per_node && !part.is_empty() {
+            format!("{option}.{part} {old} -> {new}")
+        } else {
+            format!("{option} {old} -> {new}")
+        }
+    }
+
     fn needs_restart(&self, before: &Values, after: &Values, me: &Identity) -> bool {
-        let setting = SETTINGS.iter().find(|setting| setting.path == self.path);
-        match setting.map(|setting| (setting.change, setting.kind)) {
+        match self.setting().map(|setting| (setting.change, setting.kind)) {
             Some((AppliedBy::Restart, Kind::PerNode(_) | Kind::ByNode(_))) => {
                 before.own(self, me) != after.own(self, me)
             }
@@ -135,18 +208,16 @@ pub fn hex(bytes: &[u8]) -> String {
 /// The difference between two configurations, for the report of a reload.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Difference {
-    /// Options that only a new daemon applies, as a sentence names them.
+    /// The changes that only a new daemon applies.
     pub needs_restart: Vec<String>,
-    /// All other changes, each in a few words.
+    /// All other changes. Each has the old and the new value, unless these can be secret.
     pub changed: Vec<String>,
 }
 
 impl Difference {
     /// All changes as the lines of a list, those that need a new daemon first.
     pub fn into_list(self) -> Vec<String> {
-        let options = self.needs_restart.iter();
-        let plain = options.map(|option| option.replace('`', ""));
-        plain.chain(self.changed).collect()
+        [self.needs_restart, self.changed].concat()
     }
 }
 
@@ -165,13 +236,14 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
     for table in ["vip", "check", "service", "service.backend"] {
         let old = before.names(table);
         let new = after.names(table);
-        let added = new.difference(&old).map(|name| (*name, "added"));
-        let removed = old.difference(&new).map(|name| (*name, "removed"));
-        for (name, how) in added.chain(removed) {
+        let added = new.difference(&old).map(|name| (*name, "added", after));
+        let removed = old.difference(&new).map(|name| (*name, "removed", before));
+        for (name, how, values) in added.chain(removed) {
             let service = name.split_once('/').map(|(service, _)| service);
             if service.is_none_or(|service| is_in_both("service", service)) {
                 let kind = table.rsplit('.').next().unwrap_or(table);
-                found.changed.push(format!("{kind} {name} {how}"));
+                let location = values.location(table, name);
+                found.changed.push(format!("{kind} {name} {how}{location}"));
             }
         }
     }
@@ -184,28 +256,13 @@ pub fn difference(before: &Config, after: &Config, me: &Identity) -> Difference 
         if before.0.get(key) == after.0.get(key) || !is_in_both(key.table(), &key.owner) {
             continue;
         }
+        let change = key.describe(before, after);
         if key.needs_restart(before, after, me) {
-            let of = if key.owner.is_empty() {
-                String::new()
-            } else {
-                format!(" of `{}`", key.owner)
-            };
-            found.needs_restart.push(format!("`{}`{of}", key.path));
-        } else if key.owner.is_empty() {
-            found.changed.push(key.path.to_owned());
-        } else if key.path == key::CHECK_COMMAND.setting.path && key.part == ValueKey::SERVER_CHECK
-        {
-            found.changed.push(format!("check {} changed", key.owner));
+            found.needs_restart.push(change);
         } else {
-            found.changed.push(format!(
-                "{}: {}",
-                key.owner,
-                &key.path[key.table().len() + 1..]
-            ));
+            found.changed.push(change);
         }
     }
-    found.needs_restart.dedup();
-    found.changed.dedup();
     found
 }
 
@@ -335,60 +392,96 @@ listen = ["*:25"]
     #[test]
     fn a_reload_applies_most_changes_and_names_them() {
         for (from, to, changed) in [
-            ("seeds = []", "seeds = [\"192.0.2.1\"]", "cluster.seeds"),
+            (
+                "seeds = []",
+                "seeds = [\"192.0.2.1\"]",
+                "cluster.seeds [] -> [192.0.2.1:7780]",
+            ),
             (
                 "ha2 = \"192.0.2.2\"",
                 "ha3 = \"192.0.2.3\"",
-                "cluster.nodes",
+                "cluster.nodes.ha2 192.0.2.2 -> none, cluster.nodes.ha3 none -> 192.0.2.3",
             ),
-            ("weight = 2", "weight = 3", "vi_1: track"),
+            (
+                "weight = 2",
+                "weight = 3",
+                "vi_1: track [{ service = web, weight = 2 }, { check = disk, weight = -10 }] -> [{ service = web, weight = 3 }, { check = disk, weight = -10 }]",
+            ),
             (
                 "interface = \"eth1\"",
                 "interface = \"eth1\"\npriority = 90",
-                "vi_2: priority",
+                "vi_2: priority 100 -> 90",
             ),
-            ("ha2 = \"eth2\"", "ha2 = \"eth3\"", "vi_1: interface"),
+            (
+                "ha2 = \"eth2\"",
+                "ha2 = \"eth3\"",
+                "vi_1: interface.ha2 eth2 -> eth3",
+            ),
             (
                 "\"web1\"",
                 "\"web2\"",
-                "backend web/web2 added, backend web/web1 removed",
+                "backend web/web2 added at 192.0.2.11:80, backend web/web1 removed at 192.0.2.11:80",
             ),
             (
                 "name = \"mail\"",
                 "name = \"smtp\"",
-                "service smtp added, service mail removed",
+                "service smtp added at [0.0.0.0:25], service mail removed at [0.0.0.0:25]",
             ),
-            ("192.0.2.69", "192.0.2.68", "vi_1: address"),
-            ("2.69/24", "2.69/25", "vi_1: address"),
-            ("ha1 = \"eth1\"", "ha1 = \"eth0\"", "vi_1: interface"),
+            (
+                "192.0.2.69",
+                "192.0.2.68",
+                "vi_1: address 192.0.2.68/24 added, vi_1: address 192.0.2.69/24 removed",
+            ),
+            (
+                "2.69/24",
+                "2.69/25",
+                "vi_1: address 192.0.2.69/24 -> 192.0.2.69/25",
+            ),
+            (
+                "ha1 = \"eth1\"",
+                "ha1 = \"eth0\"",
+                "vi_1: interface.ha1 eth1 -> eth0",
+            ),
             (
                 "name = \"vi_2\"",
                 "name = \"vi_3\"",
-                "vip vi_3 added, vip vi_2 removed",
+                "vip vi_3 added at 192.0.2.70, vip vi_2 removed at 192.0.2.70",
             ),
-            ("*:80", "*:81", "web: listen"),
-            ("192.0.2.11:80", "192.0.2.12:80", "web/web1: address"),
-            ("2.11:80\"", "2.11:80\"\nweight = 5", "web/web1: weight"),
+            ("*:80", "*:81", "web: listen [0.0.0.0:80] -> [0.0.0.0:81]"),
+            (
+                "192.0.2.11:80",
+                "192.0.2.12:80",
+                "web/web1: address 192.0.2.11:80 -> 192.0.2.12:80",
+            ),
+            (
+                "2.11:80\"",
+                "2.11:80\"\nweight = 5",
+                "web/web1: weight 1 -> 5",
+            ),
             (
                 "*:80\"]",
                 "*:80\"]\ncheck = { fall = 5 }",
-                "web: check.fall",
+                "web: check.fall 3 -> 5",
             ),
             (
                 "*:80\"]",
                 "*:80\"]\ntimeout = { client = \"9s\" }",
-                "web: timeout.client",
+                "web: timeout.client 50s -> 9s",
             ),
-            ("[\"true\"]", "[\"false\"]", "disk: command"),
+            (
+                "[\"true\"]",
+                "[\"false\"]",
+                "disk: command (not shown) -> (not shown)",
+            ),
             (
                 "command = [\"true\"]",
                 "type = \"tcp\"\nport = 80",
-                "disk: command, check disk changed",
+                "disk: command (not shown) -> none, disk: test none -> { port = 80 }",
             ),
             (
                 "[[check]]",
                 "[metrics]\ndetail = \"holder\"\n[[check]]",
-                "metrics.detail",
+                "metrics.detail full -> holder",
             ),
             (
                 "address = \"192.0.2.70\"",
@@ -407,34 +500,58 @@ listen = ["*:25"]
     #[test]
     fn changes_that_need_a_restart_are_named() {
         for (from, to, setting) in [
-            ("\"myweb\"", "\"other\"", "`cluster.name`"),
+            ("\"myweb\"", "\"other\"", "cluster.name myweb -> other"),
             (
                 "ha1 = \"192.0.2.1\"",
                 "ha1 = \"192.0.2.3\"",
-                "`cluster.nodes`",
+                "cluster.nodes.ha1 192.0.2.1 -> 192.0.2.3",
             ),
             (
                 "ha1 = \"192.0.2.1\"",
                 "ha7 = \"192.0.2.1\"",
-                "`cluster.nodes`",
+                "cluster.nodes.ha1 192.0.2.1 -> none, cluster.nodes.ha7 none -> 192.0.2.1",
             ),
             (
                 "seeds = []",
                 "seeds = []\nquorum = \"majority\"",
-                "`cluster.quorum`",
+                "cluster.quorum none -> majority",
             ),
             (
                 "[[check]]",
                 "[admin]\nlisten = \"\"\n[[check]]",
-                "`admin.listen`",
+                "admin.listen 127.0.0.1:7781 -> none",
             ),
             (
                 "[[check]]",
                 "[proxy]\nworkers = 3\n[[check]]",
-                "`proxy.workers`",
+                "proxy.workers none -> 3",
             ),
         ] {
             assert_eq!(difference_after(from, to).needs_restart.join(", "), setting);
+        }
+    }
+
+    #[test]
+    fn no_change_shows_a_text_that_can_be_a_password() {
+        for (line, addition) in [
+            (
+                "interface = \"eth1\"",
+                "vrrp = { vrid = 1, auth_pass = 'hush' }",
+            ),
+            ("*:80\"]", "check = { type = 'http', path = '/?key=hush' }"),
+            ("*:80\"]", "check = { steps = [{ send = 'AUTH hush' }] }"),
+            (
+                "*:80\"]",
+                "check = { type = 'exec', command = ['login', 'hush'] }",
+            ),
+            ("2.11:80\"", "check = { steps = [{ send = 'AUTH hush' }] }"),
+        ] {
+            let changes = difference_after(line, &format!("{line}\n{addition}")).into_list();
+            let text = changes.join("\n");
+            assert!(
+                text.contains("(not shown)") && !text.contains("hush"),
+                "{text}"
+            );
         }
     }
 

@@ -5,7 +5,15 @@ use std::fmt::Write as _;
 
 /// The options of a file that differ from their defaults, as text.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Values(pub(crate) BTreeMap<ValueKey, String>);
+pub(crate) struct Values(pub(crate) BTreeMap<ValueKey, ValueText>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ValueText {
+    /// The whole value, for comparisons.
+    pub(crate) exact: String,
+    /// The value in a list of changes, without the parts that can be secret.
+    pub(crate) shown: String,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ValueKey {
@@ -28,7 +36,7 @@ impl Values {
     pub(crate) fn lines(&self) -> String {
         let mut out = String::new();
         for (ValueKey { path, owner, part }, value) in &self.0 {
-            writeln!(out, "{path} {owner:?} {part:?} {value:?}")
+            writeln!(out, "{path} {owner:?} {part:?} {:?}", value.exact)
                 .expect("writing to a String can't fail");
         }
         out

@@ -1,8 +1,26 @@
 //! Collects the options that a file sets to other values than their defaults.
 
 use crate::file::{Entry, Section, Value, default_scalar};
-use crate::model::{ValueKey, Values};
+use crate::model::{ValueKey, ValueText, Values};
 use crate::options::{self as key, Kind, Setting};
+
+/// Stands for a value that can be secret.
+const HIDDEN: &str = "(not shown)";
+
+/// The options with free text that is never secret. Any other text, such as a command or a request,
+/// can contain a password.
+const PUBLIC_TEXTS: [&Setting; 10] = [
+    key::USER.setting,
+    key::PROXY_CONGESTION_CONTROL.setting,
+    key::CHECK_PROCESS.setting,
+    key::SERVICE_CHECK_METHOD.setting,
+    key::SERVICE_CHECK_HOST.setting,
+    key::SERVICE_CHECK_STATUS.setting,
+    key::SERVICE_CHECK_SERVER_NAME.setting,
+    key::SERVICE_CHECK_ALPN.setting,
+    key::SERVICE_CHECK_DATABASE.setting,
+    key::SERVICE_CHECK_STEPS_EXPECT_STATUS.setting,
+];
 
 /// Collects the options of the whole file.
 pub(super) fn collect(file: &Section) -> Values {
@@ -28,7 +46,7 @@ fn add_section(values: &mut Values, section: &Section, owner: &str) {
             key::CHECK_COMMAND.setting,
             owner,
             ValueKey::SERVER_CHECK,
-            shared.into_iter().map(line).collect(),
+            of_entries(shared),
         );
     }
     for entry in own {
@@ -43,12 +61,12 @@ fn add_section(values: &mut Values, section: &Section, owner: &str) {
                     setting,
                     owner,
                     "",
-                    inner.entries.iter().map(line).collect(),
+                    of_entries(inner.entries.iter().collect()),
                 );
             }
             Value::Section(inner) => add_section(values, inner, owner),
             Value::Sections(_) if setting.kind == Kind::Rows => {
-                add(values, setting, owner, "", text(&entry.value));
+                add(values, setting, owner, "", of_entry(entry));
             }
             Value::Sections(sections) => {
                 for inner in sections {
@@ -67,31 +85,41 @@ fn add_section(values: &mut Values, section: &Section, owner: &str) {
             }
             Value::Nodes { all, nodes } => {
                 if let Some(all) = all.as_ref().filter(|all| Some(*all) != default.as_ref()) {
-                    add(values, setting, owner, "", all.to_string());
+                    add(values, setting, owner, "", plain(all.to_string()));
                 }
                 for (node, value) in nodes {
-                    add(values, setting, owner, &node.value, value.value.to_string());
+                    add(
+                        values,
+                        setting,
+                        owner,
+                        &node.value,
+                        plain(value.value.to_string()),
+                    );
                 }
             }
             Value::Scalar(value) if Some(value) == default.as_ref() => {}
             Value::Scalar(_) | Value::List(_) => {
-                add(values, setting, owner, "", text(&entry.value));
+                add(values, setting, owner, "", of_entry(entry));
             }
         }
     }
 }
 
-fn add(values: &mut Values, setting: &'static Setting, owner: &str, part: &str, text: String) {
+fn add(values: &mut Values, setting: &'static Setting, owner: &str, part: &str, text: ValueText) {
     if setting == key::VIP_ADDRESS.setting || setting == key::VIP_ADDRESSES.setting {
         // One concept with two spellings.
-        for address in text.lines() {
+        for address in text.exact.lines() {
             let (ip, prefix) = address.split_once('/').unwrap_or((address, ""));
             let key = ValueKey {
                 path: key::VIP_ADDRESS.setting.path,
                 owner: owner.into(),
                 part: ip.into(),
             };
-            values.0.insert(key, prefix.to_owned());
+            let value = ValueText {
+                exact: prefix.to_owned(),
+                shown: address.to_owned(),
+            };
+            values.0.insert(key, value);
         }
         return;
     }
@@ -103,6 +131,59 @@ fn add(values: &mut Values, setting: &'static Setting, owner: &str, part: &str, 
         },
         text,
     );
+}
+
+fn plain(text: String) -> ValueText {
+    ValueText {
+        shown: text.clone(),
+        exact: text,
+    }
+}
+
+fn of_entry(entry: &Entry) -> ValueText {
+    ValueText {
+        exact: text(&entry.value),
+        shown: shown(entry),
+    }
+}
+
+/// Several options as one value.
+fn of_entries(entries: Vec<&Entry>) -> ValueText {
+    ValueText {
+        exact: entries.iter().copied().map(line).collect(),
+        shown: shown_table(entries),
+    }
+}
+
+/// A value on one line, unless it can be secret.
+fn shown(entry: &Entry) -> String {
+    let is_text = matches!(
+        entry.setting.kind,
+        Kind::Text | Kind::List(Kind::Text) | Kind::NonEmpty(Kind::Text)
+    );
+    if is_text && !PUBLIC_TEXTS.contains(&entry.setting) {
+        return HIDDEN.to_owned();
+    }
+    let items: Vec<String> = match &entry.value {
+        Value::List(list) => list.iter().map(|item| item.value.to_string()).collect(),
+        Value::Sections(rows) => rows.iter().map(|row| shown_table(&row.entries)).collect(),
+        other => {
+            let text = text(other);
+            return if text.is_empty() { "none".into() } else { text };
+        }
+    };
+    format!("[{}]", items.join(", "))
+}
+
+/// The options that differ from their defaults, as an inline table.
+fn shown_table<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> String {
+    let is_default = |entry: &Entry| matches!(&entry.value, Value::Scalar(value) if Some(value) == default_scalar(entry.setting).as_ref());
+    let options: Vec<_> = entries
+        .into_iter()
+        .filter(|entry| !is_default(entry))
+        .map(|entry| format!("{} = {}", entry.setting.key(), shown(entry)))
+        .collect();
+    format!("{{ {} }}", options.join(", "))
 }
 
 /// An option with its key, as a part of a text with several options.

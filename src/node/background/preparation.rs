@@ -187,7 +187,7 @@ mod tests {
         ));
         let checked = check(&before, after, identity);
         assert!(
-            matches!(checked, Ok(Checked { method: Method::NewDaemon, changed, .. }) if changed == ["cluster.name"])
+            matches!(checked, Ok(Checked { method: Method::NewDaemon, changed, .. }) if changed == ["cluster.name myweb -> other"])
         );
     }
 }

@@ -218,7 +218,9 @@ fn a_single_node_reloads_all_options_and_keeps_overrides_and_health(sandbox: San
         ),
     )?;
     assert!(
-        output.starts_with("reloaded: admin.listen, proxy.workers, "),
+        output.starts_with(
+            "reloaded: admin.listen 127.0.0.1:7781 -> 0.0.0.0:7781, proxy.workers none -> 5, "
+        ),
         "{output}"
     );
     assert_eq!(ha1.metric("haproxy_process_nbthread")?, Some(5.0));
