@@ -348,7 +348,7 @@ groups:
         annotations:
           summary: "A service has no usable backend."
           description: >-
-            {{ $labels.service }} of {{ $labels.cluster }} has no usable backend.
+            The service {{ $labels.service }} of the cluster {{ $labels.cluster }} has no usable backend.
             The service is down: its clients wait or are turned away.
           runbook_url: RUNBOOK.md#chinthe-service-empty
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}

@@ -26,7 +26,7 @@ pub enum CheckFailure {
     #[strum(to_string = "unreachable")]
     Unreachable,
     /// The name has no address, or the lookup took longer than the check's `timeout`.
-    #[strum(to_string = "resolve")]
+    #[strum(to_string = "the name does not resolve")]
     Resolve,
     /// This node has no file descriptor or memory left. The backend may be healthy.
     #[strum(to_string = "resources")]

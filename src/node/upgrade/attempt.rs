@@ -187,7 +187,13 @@ impl NewDaemon {
 
     /// What the new daemon changes: the options of a reload, or else the version.
     pub(crate) fn changes(&self, changed: Option<Vec<String>>) -> Vec<String> {
-        changed.unwrap_or_else(|| vec![format!("version {VERSION} to {}", self.version)])
+        changed.unwrap_or_else(|| {
+            vec![if self.version == VERSION {
+                format!("a new daemon of the same version {VERSION}")
+            } else {
+                format!("version {VERSION} -> {}", self.version)
+            }]
+        })
     }
 
     /// Offers the state that was saved at `saved_at`, for at most `limit`. True if the new daemon

@@ -117,7 +117,7 @@ events! {
 
     INFO "config.reloaded" ConfigReloaded(config: &'a str, changed: &'a str, by: &'a str)
         "The daemon has read its configuration again and uses it."
-        => "The configuration and the secret were read again. Changed options: {changed}.";
+        => "The configuration and the secret were read again. Changes: {changed}.";
     ERROR "config.reload_failed" ConfigReloadFailed(error: &'a str, by: &'a str)
         "The new configuration has errors, or a new daemon has failed. The old one stays in use."
         => "A reload has failed: {error}.";
