@@ -27,7 +27,7 @@ use super::output::print;
 use chinthe_config::{self as config, ErrorReport, Failure, Secret, files, read_secret_from};
 use chinthe_core::MemberState;
 use chinthe_report::admin::{self, ServerAddress};
-use chinthe_report::status::Status;
+use chinthe_report::status::{Member, Status};
 use chinthe_wire::secret_id;
 
 /// How long the command waits for the other nodes at each step.
@@ -204,9 +204,17 @@ fn wait_for_all(
             .filter(|member| member.state != MemberState::Left);
         let late = members
             .filter(|member| !is_done(&member.secret_ids))
-            .map(|member| format!("`{}`", member.name));
+            .map(|member| match member.state {
+                MemberState::Dead => format!("`{}` (dead or unreachable)", member.name),
+                _ => format!("`{}`", member.name),
+            });
         let late: Vec<String> = late
-            .chain(status.missing_nodes.iter().map(ToString::to_string))
+            .chain(
+                status
+                    .missing_nodes
+                    .iter()
+                    .map(|node| format!("{node} (not running)")),
+            )
             .collect();
         if late.is_empty() {
             return Ok(());
@@ -216,6 +224,12 @@ fn wait_for_all(
             print(&format!(
                 "waiting for {reported} to {verb} the new secret\n"
             ))?;
+            let is_dead = |member: &Member| member.state == MemberState::Dead;
+            if status.members.iter().any(is_dead) || !status.missing_nodes.is_empty() {
+                print(
+                    "hint: a new secret needs all nodes. Start the missing ones and run this command there, or remove them with `chinthe edit`. Ctrl-C does no harm\n",
+                )?;
+            }
         }
     }
     Err(Failure::new(
