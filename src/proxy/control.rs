@@ -305,6 +305,13 @@ impl Proxy {
         self.workers.iter().flat_map(take).collect()
     }
 
+    /// The addresses at which clients have arrived, or long connections have ended, since the last
+    /// call. Of a busy listener only a sample counts. Path checks are no clients.
+    pub fn take_used_frontends(&self) -> impl Iterator<Item = (config::Transport, SocketAddr)> {
+        let workers = self.workers.iter();
+        workers.flat_map(|worker| worker.shared.frontends.take())
+    }
+
     /// Sets the numbers of connections that the kernel forwards. They count like those of the
     /// workers.
     pub fn set_forwarded(&self, forwarded: Forwarded) {

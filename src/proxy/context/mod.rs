@@ -1,6 +1,7 @@
 //! What the connections of one worker share: plan, pools, counters, buffers and the time.
 
 pub(crate) mod admission;
+mod frontends;
 pub(crate) mod service_table;
 
 use std::cell::Cell;
@@ -14,6 +15,7 @@ use std::time::Duration;
 use mio::Registry;
 
 use self::admission::NodeLimits;
+use self::frontends::UsedFrontends;
 use self::service_table::WorkerPlan;
 use crate::balance::pools::PoolTable;
 use crate::balance::selection::BackendSelection;
@@ -398,6 +400,7 @@ pub(crate) struct WorkerShared {
     pub(crate) is_watched: AtomicBool,
     /// The worker only tries to lock it.
     pub(crate) accepted: Mutex<Vec<AcceptedClient>>,
+    pub(crate) frontends: UsedFrontends,
 }
 
 /// A TCP client that a worker has accepted.

@@ -510,6 +510,14 @@ impl Connection {
             Stage::Relaying(relay) => {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
+                // The accept has recorded a short connection.
+                if age >= Duration::from_secs(1) {
+                    let frontend = || self.client.socket().local_addr().ok();
+                    context
+                        .shared
+                        .frontends
+                        .record(None, chinthe_config::Transport::Tcp, frontend);
+                }
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
                 let backend = relay.endpoint().address;
                 let state = relay.close(self.client, end, ending, self.reply);

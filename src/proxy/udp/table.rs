@@ -16,6 +16,7 @@ use crate::model::report::{ProxyReport, Rejection, ReportLimiter};
 use crate::socket::datagram::{self, Received};
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
+use chinthe_config::Transport;
 use chinthe_core::Time;
 use chinthe_wire::path_check;
 
@@ -111,6 +112,10 @@ impl Sessions {
                         frontend: (target, port).into(),
                         listener: listener.number,
                     };
+                    let frontends = &context.shared.frontends;
+                    frontends.record(Some(listener.number), Transport::Udp, || {
+                        Some(client.frontend)
+                    });
                     self.pass_on(
                         listener.service,
                         client,

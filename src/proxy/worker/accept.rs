@@ -20,6 +20,7 @@ use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
 use crate::tcp::connection::Connection;
 use crate::tcp::relay::Outcome;
+use chinthe_config::Transport;
 
 /// Clients accepted from one listener before the connections get their turn.
 const ACCEPTS_PER_TURN: usize = 64;
@@ -274,6 +275,10 @@ impl Worker {
             Ok(client) => {
                 let slot = self.connections.reserve();
                 let client = TcpStream::from(client);
+                let frontends = &self.context.shared.frontends;
+                frontends.record(Some(listener.number), Transport::Tcp, || {
+                    client.local_addr().ok()
+                });
                 let connection =
                     Connection::accept(client, has_waited, service, slot, &mut self.context);
                 self.connections.fill(slot, connection);
