@@ -1,16 +1,24 @@
 //! Probes for features of `nf_tables`. They change no rule, and fail without `CAP_NET_ADMIN`. Any
 //! other error counts as a missing feature.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
 
-use rustix::net::netlink::NETFILTER;
+use rustix::net::netlink::{GENERIC, NETFILTER};
 
-pub use crate::guard::connections::sockets::{TcpListenerState, last_served, tcp_listeners};
+pub use crate::guard::connections::sockets::{
+    TcpListenerState, addresses_with_connections, last_served, tcp_listeners,
+};
 use crate::guard::firewall::ring;
 pub use crate::netlink::forward_rules::published_ports;
 use crate::netlink::nf_tables::{Batch, EGRESS, Family, Operation, TableName, devices};
 use crate::netlink::uapi::NFTA_HOOK_DEVS;
-use crate::netlink::{Attributes, NLM_F_DUMP, attributes, message, octets, open_socket, request};
+use crate::netlink::{
+    Attributes, NLM_F_ACK, NLM_F_DUMP, attributes, ip_address, message, octets, open_socket,
+    request,
+};
 
 /// Whether the kernel has the hook that the fence needs.
 pub fn has_egress_hook() -> io::Result<bool> {
@@ -78,4 +86,43 @@ pub fn neighbour(ip: std::net::IpAddr) -> Option<(chinthe_core::Mac, std::time::
         let ticks = u32::from_ne_bytes(*field(libc::NDA_CACHEINFO)?.first_chunk()?);
         Some((mac, CLOCK_TICK * ticks))
     })
+}
+
+/// The local addresses at which a TCP connection of any program with another machine has ended
+/// within `period`. The kernel stores that with its metrics (`ip-tcp_metrics(8)`), unless the
+/// connection was reset or `net.ipv4.tcp_no_metrics_save` is set. This needs no privileges.
+pub fn addresses_with_closed_connections(period: Duration) -> io::Result<BTreeSet<IpAddr>> {
+    /// The length of `struct genlmsghdr`.
+    const HEADER: usize = 4;
+    // From `linux/tcp_metrics.h`. The addresses have one attribute for each IP version.
+    const GET: u8 = 1;
+    const REMOTE: [u16; 2] = [1, 2];
+    const AGE: u16 = 3;
+    const LOCAL: [u16; 2] = [11, 12];
+
+    let kernel = open_socket(Some(GENERIC), 0)?;
+    let ask = |family, flags, command, content: &Attributes| {
+        request(
+            &kernel,
+            &message(family, flags, 0, [command, 1, 0, 0], content),
+        )?
+        .accepted()
+    };
+    let name = Attributes::new().name(libc::CTRL_ATTR_FAMILY_NAME as u16, "tcp_metrics");
+    let get_family = libc::CTRL_CMD_GETFAMILY as u8;
+    let families = ask(libc::GENL_ID_CTRL as u16, NLM_F_ACK, get_family, &name)?;
+    let family = families.iter().find_map(|family| {
+        let id = attributes(family.get(HEADER..)?, libc::CTRL_ATTR_FAMILY_ID as u16).next()?;
+        Some(u16::from_ne_bytes(*id.first_chunk()?))
+    });
+    let family = family.ok_or(io::ErrorKind::Unsupported)?;
+    let entries = ask(family, NLM_F_DUMP, GET, &Attributes::new())?;
+    let recent = entries.iter().filter_map(|entry| {
+        let field = |kind| attributes(entry.get(HEADER..)?, kind).next();
+        let address = |kinds: [u16; 2]| ip_address(kinds.into_iter().find_map(field)?);
+        let age = Duration::from_millis(u64::from_ne_bytes(*field(AGE)?.first_chunk()?));
+        let local = address(LOCAL)?;
+        (age < period && address(REMOTE)? != local).then_some(local)
+    });
+    Ok(recent.collect())
 }

@@ -99,6 +99,24 @@ pub fn tcp_listeners() -> io::Result<Vec<TcpListenerState>> {
     Ok(listeners)
 }
 
+/// The local addresses of the open TCP connections that any program has accepted. That needs no
+/// privileges, and takes long with many connections.
+pub fn addresses_with_connections() -> io::Result<BTreeSet<SocketAddr>> {
+    let mut listening = BTreeSet::new();
+    let mut connected = BTreeSet::new();
+    dump(STATES, |socket| {
+        if socket.state == LISTEN {
+            listening.insert(socket.local.port());
+        } else if socket.is_connected() {
+            connected.insert((socket.local, socket.is_transparent));
+        }
+    })?;
+    // With `share_port` the proxy's listener has another port than its transparent sockets.
+    connected
+        .retain(|(local, is_transparent)| *is_transparent || listening.contains(&local.port()));
+    Ok(connected.into_iter().map(|(local, _)| local).collect())
+}
+
 /// How long ago an open TCP connection of any program at each of these addresses has last exchanged
 /// data with a client that `is_remote` accepts. That needs no privileges. An address without such a
 /// connection has no entry.
