@@ -32,7 +32,7 @@ use std::thread::JoinHandle;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-pub use self::commands::{is_script, writable_file};
+pub use self::commands::{is_script, isolate_commands, writable_file};
 pub use self::probes::agent::AgentReport;
 pub use self::probes::protocols::fuzz;
 pub use self::tasks::HealthReport;

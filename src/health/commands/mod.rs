@@ -4,6 +4,7 @@ pub(super) mod output;
 
 use std::collections::BTreeMap;
 use std::env;
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, PipeWriter, Read};
 use std::iter;
@@ -11,12 +12,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group, setsid};
 use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
@@ -28,6 +29,18 @@ use chinthe_core::{CommandFailure, LastLines};
 const GRACE: Duration = Duration::from_secs(2);
 /// With these variables, a command could report to systemd in the name of the node.
 const SYSTEMD_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+
+/// See [`isolate_commands`].
+static ISOLATED_ENVIRONMENT: OnceLock<BTreeMap<String, OsString>> = OnceLock::new();
+
+/// From now on each command gets only this environment, and a session without a terminal. Later
+/// calls have no effect.
+///
+/// This is for a process of the operator that runs commands as the daemon's user. The daemon can
+/// read the environment of such a command, and can take the command over.
+pub fn isolate_commands(environment: BTreeMap<String, OsString>) {
+    let _ = ISOLATED_ENVIRONMENT.set(environment);
+}
 
 fn start_failure(error: io::ErrorKind) -> CommandFailure {
     CommandFailure::Start(match error {
@@ -112,7 +125,10 @@ pub fn writable_file(command: &[String]) -> Option<PathBuf> {
     let program = if program.contains('/') {
         PathBuf::from(program)
     } else {
-        let path = env::var_os("PATH")?;
+        let path = match ISOLATED_ENVIRONMENT.get() {
+            Some(environment) => environment.get("PATH")?.clone(),
+            None => env::var_os("PATH")?,
+        };
         env::split_paths(&path)
             .map(|directory| directory.join(program))
             .find(|file| file.is_file())?
@@ -177,6 +193,7 @@ struct RunningCommand {
 }
 
 impl RunningCommand {
+    #[allow(unsafe_code)]
     fn start(
         command: &[String],
         environment: &[(&str, String)],
@@ -184,6 +201,14 @@ impl RunningCommand {
     ) -> io::Result<Self> {
         let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let mut command = Command::new(program);
+        if let Some(isolated) = ISOLATED_ENVIRONMENT.get() {
+            command.env_clear().envs(isolated);
+            // A new session is also a new process group.
+            // SAFETY: between fork and exec this makes one system call, and allocates nothing.
+            unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
+        } else {
+            command.process_group(0);
+        }
         for name in SYSTEMD_VARIABLES {
             command.env_remove(name);
         }
@@ -193,7 +218,6 @@ impl RunningCommand {
             .stdin(Stdio::null())
             .stdout(output.try_clone()?)
             .stderr(output)
-            .process_group(0)
             // `drop` below kills the group; this makes tokio reap the process too.
             .kill_on_drop(true)
             .spawn()?;
