@@ -60,7 +60,7 @@ fn load_config(file: &Path) -> Option<Config> {
 }
 
 /// The Unix socket, otherwise the TCP address.
-fn local_target(admin: &Admin) -> Option<ServerAddress> {
+pub(super) fn local_target(admin: &Admin) -> Option<ServerAddress> {
     let socket = admin.socket.clone().map(ServerAddress::Socket);
     socket.or_else(|| {
         admin

@@ -181,9 +181,20 @@ Examples:
   chinthe move vi_1 --home"
     )]
     Move(MoveArguments),
+    /// Change the configuration of all nodes in your editor
+    #[command(after_help = "\
+Run it on a node, as your own user. It opens a copy of the node's file in $VISUAL or $EDITOR, shows the changes and the results of a trial, and asks before it applies the file as `chinthe apply` does. \
+If the file is not applied, the output names the copy with your text.
+
+Exit status: 0 applied, or unchanged; 1 not applied.
+
+Examples:
+  chinthe edit
+  EDITOR=nano chinthe edit --without ha3")]
+    Edit(RolloutArguments),
     /// Try a configuration file, copy it to all nodes, and reload all or none
     #[command(after_help = "\
-Run it as your own user. It reaches the other nodes with your `ssh`, at their addresses, and needs `sudo` without a password there. \
+Run it as your own user, on a node or on any other machine. It reaches the nodes with your `ssh`, and asks once for the password if `sudo` needs one. \
 The variable CHINTHE_SSH replaces the command `ssh`. Each node keeps its previous file as /etc/chinthe/chinthe.toml.old.
 
 Exit status: 0 applied, or the dry run has passed; 1 refused or interrupted.
@@ -196,7 +207,7 @@ Examples:
     Apply(ApplyArguments),
     /// Apply the configuration file again, without closing connections
     #[command(after_help = "\
-It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, or if a service or a VIP would no longer be served. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
+This is for tools such as Ansible; by hand use `chinthe edit` or `chinthe apply`. It copies no file: each node reads its own. New and changed checks run once first. Nothing changes if a file has mistakes, if it removes an address or port that clients have used in the last five minutes, or if a service or a VIP would no longer be served. A dead or stopped node prevents `--cluster`, unless `--without` names it, or the new file removes it or changes its address.
 
 Examples:
   chinthe reload                # this node
@@ -209,7 +220,7 @@ Examples:
         /// Leave this node out; it needs the file and a reload of its own later
         #[arg(long, value_name = "NODE", requires = "cluster", value_delimiter = ',')]
         without: Vec<String>,
-        /// Reload even if a service or a VIP would no longer be served
+        /// Reload even if that cuts clients off, or if a service or a VIP would no longer be served
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -302,7 +313,11 @@ Examples:
     Forwarder,
     /// The part of `apply` that runs on each node. `apply` starts it with `ssh` and `sudo`.
     #[command(hide = true)]
-    ApplyAgent,
+    ApplyAgent {
+        /// The version of the messages that `apply` sends
+        #[arg(long, value_parser = [super::apply::PROTOCOL])]
+        protocol: String,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -312,10 +327,17 @@ pub(super) struct ApplyArguments {
     /// Try the file on each node, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
+    #[command(flatten)]
+    pub(super) rollout: RolloutArguments,
+}
+
+/// The options that `apply` and `edit` share.
+#[derive(Debug, Args)]
+pub(super) struct RolloutArguments {
     /// Leave this node out; a later `apply` brings it up to date
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     pub(super) without: Vec<String>,
-    /// Apply the file even if a service or a VIP would no longer be served
+    /// Apply the file even if it cuts clients off, or if a service or a VIP would no longer be served
     #[arg(long)]
     pub(super) force: bool,
     /// The configuration file that is replaced on each node

@@ -18,7 +18,9 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ),
     (
         "Change the cluster",
-        &["check", "apply", "reload", "forget", "upgrade", "secret"],
+        &[
+            "edit", "check", "apply", "reload", "forget", "upgrade", "secret",
+        ],
     ),
     ("Migrate from keepalived and HAProxy", &["import", "adopt"]),
     (

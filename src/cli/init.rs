@@ -30,7 +30,7 @@ const QUIET_TIME: Timespec = Timespec {
 pub(super) fn run(arguments: &InitArguments) -> Result<(), ErrorReport> {
     let file = &arguments.config;
     if file.symlink_metadata().is_ok() {
-        let hint = "edit a copy and run `chinthe apply FILE`, or move it away first";
+        let hint = "change it with `chinthe edit`, or move it away first";
         return Err(Failure::new(format!("`{}` exists already", file.display()), hint).into());
     }
     let text = configuration(arguments)?;
@@ -150,8 +150,7 @@ fn configuration(arguments: &InitArguments) -> Result<String, Failure> {
         }
     };
     let mut lines = vec![
-        "# The same file on every node. To change it, edit a copy and run `chinthe apply FILE`."
-            .into(),
+        "# The same file on every node. To change it, run `chinthe edit`.".into(),
         "# `man chinthe.toml` lists all options.".into(),
         format!("\n[cluster]\nname = {name:?}"),
         "\n# Each node recognizes itself by its address.\n[cluster.nodes]".into(),

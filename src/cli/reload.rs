@@ -8,7 +8,7 @@ use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
 use chinthe_config::{self as config, ErrorReport, Failure};
-use chinthe_node::trial::{Forecast, judge};
+use chinthe_node::trial::{Forecast, Tolerance, judge};
 use chinthe_report::admin::{self, ReloadScope, Reloaded};
 use chinthe_report::status::{APPLY_COMMAND, Status};
 
@@ -29,7 +29,11 @@ pub(super) fn run(
         firewall.judge(force)?;
     }
     let scope = if cluster {
-        ReloadScope::Cluster { without, force }
+        ReloadScope::Cluster {
+            without,
+            force,
+            is_tried: false,
+        }
     } else {
         ReloadScope::Node { force }
     };
@@ -68,7 +72,10 @@ impl FirewallTrial {
 
     /// Prints the findings and fails if clients that are served now would be dropped.
     fn judge(&self, force: bool) -> Result<(), ErrorReport> {
-        if let Err(refusal) = judge(&[(&self.node, &self.forecast)], force) {
+        if let Err(refusal) = judge(
+            &[(&self.node, &self.forecast)],
+            Tolerance::of_command(force),
+        ) {
             print(&self.findings)?;
             return Err(refusal);
         }

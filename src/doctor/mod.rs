@@ -198,6 +198,8 @@ struct Case {
     /// A daemon has the admin socket, and doesn't answer.
     daemon_hangs: bool,
     interfaces: Vec<Interface>,
+    /// The secret is readable, so the other nodes were asked.
+    has_secret: bool,
     peers: Vec<Peer>,
     /// The names of the nodes that the operator sets up after this one.
     later_nodes: Vec<String>,
@@ -220,12 +222,7 @@ impl Case {
         let node = node.map(str::to_owned).or_else(|| running_name(&config));
         let identity = config::identify(&config, node.as_deref(), &HostWithLimit)?;
         let unit = unit_of(file);
-        let secret_file = match &unit {
-            Some(unit) => unit
-                .variable(config::SECRET_FILE_VARIABLE)
-                .map_or_else(|| config.cluster.secret_file.clone(), PathBuf::from),
-            None => config::secret_path(&config),
-        };
+        let secret_file = secret_file(file, &config);
         let (status, daemon_hangs) = running_daemon(&config, &identity);
         let mut case = Self {
             file: file.to_owned(),
@@ -240,6 +237,7 @@ impl Case {
             status,
             daemon_hangs,
             interfaces: config::interfaces::list(),
+            has_secret: false,
             peers: Vec::new(),
             later_nodes: Vec::new(),
             ruleset: OnceLock::new(),
@@ -311,6 +309,7 @@ pub(crate) fn examine(
     )
     .err();
     let secret = config::read_secret(&case.secret_file);
+    case.has_secret = secret.is_ok();
     case.peers = peers::contact(&case, secret.as_ref().ok());
     let mut findings = [
         files::check(&case),
@@ -346,16 +345,36 @@ fn unit_of(file: &Path) -> Option<Unit> {
     Unit::read().filter(|unit| unit.config_file().canonicalize().ok() == file.canonicalize().ok())
 }
 
+/// The secret file of the daemon that is started with `file`.
+pub(crate) fn secret_file(file: &Path, config: &Config) -> PathBuf {
+    match unit_of(file) {
+        Some(unit) => unit
+            .variable(config::SECRET_FILE_VARIABLE)
+            .map_or_else(|| config.cluster.secret_file.clone(), PathBuf::from),
+        None => config::secret_path(config),
+    }
+}
+
 /// Runs `action` without privileges. If this process is root, it runs as the user of the daemon that
-/// is started with `file`.
+/// is started with `file`, and sees the file system as that daemon's systemd unit does. Commands get
+/// neither the operator's environment nor the terminal.
 pub(crate) fn as_daemon<T: Send>(
     file: &Path,
     config: &Config,
     action: impl FnOnce() -> Result<T, Failure> + Send,
 ) -> Result<T, Failure> {
     chinthe_proxy::raise_open_files_limit();
-    let of_unit = match unit_of(file) {
-        Some(unit) if rustix::process::geteuid().is_root() => unit.user().and_then(|name| {
+    let unit = unit_of(file);
+    let is_root = rustix::process::geteuid().is_root();
+    chinthe_health::isolate_commands(match &unit {
+        Some(unit) => unit.environment(),
+        None => std::env::var_os("PATH")
+            .map(|path| ("PATH".to_owned(), path))
+            .into_iter()
+            .collect(),
+    });
+    let of_unit = match &unit {
+        Some(unit) if is_root => unit.user().and_then(|name| {
             User::with_groups(name, unit.value("Group"), unit.words("SupplementaryGroups")).ok()
         }),
         _ => None,
@@ -363,11 +382,23 @@ pub(crate) fn as_daemon<T: Send>(
     let user = of_unit
         .filter(|user| user.name() != Some("root"))
         .map_or_else(|| User::find(config.user.as_deref()), Ok);
-    user.and_then(|user| user.run(action)).map_err(|error| {
-        Failure::without_hint(format!(
-            "can't run the checks as the daemon's user: {error}"
-        ))
-    })?
+    let has_own_mounts = is_root && unit.is_some();
+    let run = || {
+        if has_own_mounts {
+            // A stopped unit has no mounts. `access` then judges the paths by its settings.
+            let _ = Unit::enter_mounts();
+        }
+        user?.run(action)
+    };
+    // A thread can't leave the unit's mounts again.
+    let result = thread::scope(|scope| scope.spawn(run).join());
+    result
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        .map_err(|error| {
+            Failure::without_hint(format!(
+                "can't run the checks as the daemon's user: {error}"
+            ))
+        })?
 }
 
 /// Whether a systemd unit for chinthe is installed, and not masked.
@@ -452,7 +483,7 @@ fn in_parallel<T: Send, R: Send>(
 }
 
 /// The addresses at which a daemon with this configuration answers on its host.
-pub(crate) fn admin_servers(config: &Config) -> impl Iterator<Item = ServerAddress> + use<> {
+fn admin_servers(config: &Config) -> impl Iterator<Item = ServerAddress> + use<> {
     let socket = config.admin.socket.clone().map(ServerAddress::Socket);
     let tcp = config
         .admin

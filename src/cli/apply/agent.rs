@@ -1,10 +1,11 @@
 //! The part of `apply` that runs as root on each node, and reads its requests from standard input.
 //!
 //! An agent that loses its connection decides alone: its node keeps the file that the daemon runs with.
+//! It writes no other text than the operator's and that of the node's own file.
 
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,12 +13,13 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::config_file::ConfigFile;
+use super::config_file::{ConfigFile, read_text};
 use super::interruption::catch_signals;
 use super::messages::{Daemon, Description, FileState, Opening, REPLY_MARK, Request, Tried};
-use crate::cli::admin_target::DEFAULT_SOCKET;
+use crate::cli::admin_target::{DEFAULT_SOCKET, local_target};
 use crate::cli::output::print;
 use crate::doctor;
+use chinthe_config::files::{self, Handle};
 use chinthe_config::identity::ThisHost;
 use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_node::trial::{self, Baseline, Forecast, Trial};
@@ -38,7 +40,16 @@ pub(in crate::cli) fn run() -> Result<(), ErrorReport> {
             .map_while(Result::ok)
             .try_for_each(|line| sender.send(line))
     });
-    let mut agent = match receive(&lines).and_then(Agent::open) {
+    reply(&Ok(()));
+    let opened = match receive(&lines) {
+        Ok(Opening::Change { path, text }) => Agent::open(path, text),
+        Ok(Opening::Read(path)) => {
+            reply(&read(&path));
+            return Ok(());
+        }
+        Err(error) => Err(error),
+    };
+    let mut agent = match opened {
         Ok(agent) => agent,
         Err(error) => {
             reply::<()>(&Err(error));
@@ -49,10 +60,10 @@ pub(in crate::cli) fn run() -> Result<(), ErrorReport> {
     while let Ok(request) = receive(&lines) {
         match request {
             Request::Try { name, running_text } => reply(&agent.try_file(&name, running_text)),
+            Request::Refuse(error) => reply(&agent.report_refusal(&error)),
             Request::Install => reply(&agent.install()),
-            Request::Reload { without, force } => {
-                reply(&agent.reload(&ReloadScope::Cluster { without, force }));
-            }
+            Request::Reload { without } => reply(&agent.reload(without)),
+            Request::Verify => reply(&Ok(agent.runs_new_file())),
             Request::Finish { is_applied } => {
                 let state = agent.finish(is_applied);
                 // Release the lock first, because the next command can follow at once.
@@ -69,9 +80,10 @@ fn receive<T: DeserializeOwned>(lines: &mpsc::Receiver<String>) -> Result<T, Err
     let line = lines
         .recv_timeout(IDLE_TIMEOUT)
         .map_err(Failure::without_hint)?;
-    serde_json::from_str(&line).map_err(|error| {
+    // The parser's error could quote a password that `sudo` has not read.
+    serde_json::from_str(&line).map_err(|_| {
         Failure::new(
-            format!("invalid request: {error}"),
+            "invalid request",
             "install the same version of chinthe on all nodes",
         )
         .into()
@@ -84,23 +96,42 @@ fn reply<T: Serialize>(result: &Result<T, ErrorReport>) {
     let _ = print(&format!("\n{REPLY_MARK}{json}\n"));
 }
 
+fn read(path: &Path) -> Result<String, ErrorReport> {
+    let text = files::open(path).and_then(|file| read_text(&file));
+    Ok(text.map_err(Failure::without_hint)?)
+}
+
 struct Agent {
     path: PathBuf,
     file: ConfigFile,
+    /// The configuration in `file`; `None` if it is invalid.
+    installed: Option<Config>,
     text: String,
-    config: Config,
-    /// The text for the way back. It differs from the file's if the operator has edited that in place.
-    previous_text: String,
+    /// The configuration in `text`; `None` if it is invalid.
+    config: Option<Config>,
     daemon: LocalDaemon,
     /// The daemon ran another configuration than the new one when this agent started.
     awaits_reload: bool,
     is_installed: bool,
 }
 
-/// The addresses at which this node's daemon may answer, before and after the change.
+/// The addresses at which this node's daemon may answer.
 struct LocalDaemon(Vec<ServerAddress>);
 
 impl LocalDaemon {
+    /// The daemon of the node's file. That may have been edited in place, so the socket of the new
+    /// file counts, too. TCP counts only without a socket: while the daemon is stopped, any user can
+    /// listen at its port, and would get the token.
+    fn before(installed: Option<&Config>, new: Option<&Config>) -> Self {
+        let own = installed
+            .or(new)
+            .and_then(|config| local_target(&config.admin));
+        let new_socket = new.and_then(|config| config.admin.socket.clone());
+        let default_socket = installed.is_none().then(|| DEFAULT_SOCKET.into());
+        let sockets = new_socket.into_iter().chain(default_socket);
+        Self(sockets.map(ServerAddress::Socket).chain(own).collect())
+    }
+
     fn find(&self) -> Option<(&ServerAddress, Baseline)> {
         self.0
             .iter()
@@ -113,39 +144,44 @@ impl LocalDaemon {
     }
 
     fn accepts_connections(&self) -> bool {
-        self.0.iter().any(|server| matches!(server, ServerAddress::Socket(path) if UnixStream::connect(path).is_ok()))
+        let accepts = |path: &Path| {
+            Handle::of(path)
+                .and_then(|socket| UnixStream::connect(socket.path()))
+                .is_ok()
+        };
+        self.0
+            .iter()
+            .any(|server| matches!(server, ServerAddress::Socket(path) if accepts(path)))
     }
 }
 
 impl Agent {
-    fn open(Opening { path, text }: Opening) -> Result<Self, ErrorReport> {
+    fn open(path: PathBuf, text: String) -> Result<Self, ErrorReport> {
         let file = ConfigFile::open(&path)?;
-        let config = parse(&text)?;
+        let config = parse(&text).ok();
         let installed = parse(&file.text).ok();
-        let mut servers: Vec<_> = installed
-            .iter()
-            .chain([&config])
-            .flat_map(doctor::admin_servers)
-            .collect();
-        if installed.is_none() {
-            servers.push(ServerAddress::Socket(DEFAULT_SOCKET.into()));
-        }
-        let daemon = LocalDaemon(servers);
+        let daemon = LocalDaemon::before(installed.as_ref(), config.as_ref());
         Ok(Self {
             path,
-            previous_text: file.text.clone(),
             file,
+            installed,
             text,
-            awaits_reload: !daemon.runs(&config),
+            awaits_reload: config.as_ref().is_none_or(|config| !daemon.runs(config)),
             config,
             daemon,
             is_installed: false,
         })
     }
 
+    /// The configuration that names the node's secret and token.
+    fn own_config(&self) -> Option<&Config> {
+        self.installed.as_ref().or(self.config.as_ref())
+    }
+
     fn describe(&self) -> Result<Description, ErrorReport> {
+        let installed = self.installed.as_ref();
         let daemon = self.daemon.find().map(|(_, baseline)| Daemon {
-            runs_its_file: parse(&self.file.text).is_ok_and(|installed| baseline.runs(&installed)),
+            runs_its_file: installed.is_some_and(|installed| baseline.runs(installed)),
             node: baseline.node,
             digest: baseline.digest,
             expected: baseline.expected,
@@ -153,24 +189,27 @@ impl Agent {
         if daemon.is_none() && self.daemon.accepts_connections() {
             return Err(no_daemon().into());
         }
+        let secret_files = self.own_config().into_iter().flat_map(|config| {
+            let path = doctor::secret_file(&self.path, config);
+            [config::next_secret_path(&path), path]
+        });
+        let secrets = secret_files.filter_map(|path| config::read_secret(&path).ok());
         Ok(Description {
             text: self.file.text.clone(),
+            age: self.file.age(),
+            cluster: installed.map(|config| config.cluster.name.clone()),
+            secrets: secrets.map(|secret| secret.fingerprint()).collect(),
             daemon,
         })
     }
 
-    fn try_file(&mut self, name: &str, running_text: Option<String>) -> Result<Tried, ErrorReport> {
+    fn try_file(&self, name: &str, running_text: Option<String>) -> Result<Tried, ErrorReport> {
         let (server, baseline) = self.daemon.find().unzip();
-        let is_previous_known = running_text.is_some() || baseline.is_none();
-        if let Some(text) = running_text {
-            self.previous_text = text;
-        }
-        let mut previous = if is_previous_known {
-            parse(&self.previous_text).ok()
-        } else {
-            None
+        let mut previous = match baseline {
+            Some(_) => running_text.and_then(|text| parse(&text).ok()),
+            None => self.installed.clone(),
         };
-        let mut config = self.config.clone();
+        let mut config = parse(&self.text)?;
         // A node that was never heard is known only by its entry in `seeds`.
         let is_name = baseline.is_some() || config.cluster.nodes.contains_key(name);
         let identity = config::identify(&config, is_name.then_some(name), &ThisHost)?;
@@ -205,25 +244,44 @@ impl Agent {
         Ok(tried)
     }
 
-    fn install(&mut self) -> Result<(), ErrorReport> {
-        // A repeated command must not overwrite the way back.
-        if self.file.text == self.text && self.previous_text == self.text {
-            return Ok(());
+    fn report_refusal(&self, error: &str) -> Result<(), ErrorReport> {
+        if self.file.text == self.text && self.awaits_reload {
+            let (server, token) = self.server_with_token()?;
+            admin::report_refusal(server, token.as_deref(), error)?;
         }
-        if self.previous_text == self.text {
-            self.previous_text.clone_from(&self.file.text);
-        }
-        self.is_installed = true;
-        Ok(self.file.install(&self.text, &self.previous_text)?)
+        Ok(())
     }
 
-    fn reload(&self, scope: &ReloadScope) -> Result<ReloadResult, ErrorReport> {
+    fn install(&mut self) -> Result<(), ErrorReport> {
+        // A repeated command must not overwrite the way back.
+        if self.file.text == self.text {
+            return Ok(());
+        }
+        self.is_installed = true;
+        Ok(self.file.install(&self.text)?)
+    }
+
+    fn server_with_token(&self) -> Result<(&ServerAddress, Option<String>), Failure> {
         let (server, _) = self.daemon.find().ok_or_else(no_daemon)?;
-        let token = match (server, &self.config.admin.token_file) {
+        let token_file = self
+            .own_config()
+            .and_then(|config| config.admin.token_file.as_ref());
+        let token = match (server, token_file) {
             (ServerAddress::Tcp(..), Some(path)) => {
-                Some(admin::read_token(path, config::files::open(path))?)
+                Some(admin::read_token(path, files::open(path))?)
             }
             _ => None,
+        };
+        Ok((server, token))
+    }
+
+    fn reload(&self, without: Vec<String>) -> Result<ReloadResult, ErrorReport> {
+        let (server, token) = self.server_with_token()?;
+        // `apply` has judged the trials of all nodes together.
+        let scope = &ReloadScope::Cluster {
+            without,
+            force: true,
+            is_tried: true,
         };
         match admin::reload(server, token.as_deref(), scope) {
             Ok(reloaded) => Ok(Ok(reloaded)),
@@ -232,11 +290,22 @@ impl Agent {
         }
     }
 
+    /// Whether the daemon runs with the new configuration, perhaps at a new admin address.
+    fn runs_new_file(&self) -> bool {
+        self.config.as_ref().is_some_and(|config| {
+            self.daemon.runs(config) || LocalDaemon::before(Some(config), None).runs(config)
+        })
+    }
+
     fn finish(&mut self, is_applied: bool) -> Result<FileState, ErrorReport> {
         if !self.is_installed {
+            // An edit in place has overwritten the previous file. The stored one is older.
+            if is_applied && self.awaits_reload && self.daemon.find().is_some() {
+                self.file.remove_previous();
+            }
             return Ok(FileState::Unchanged);
         }
-        if is_applied || self.awaits_reload && self.daemon.runs(&self.config) {
+        if is_applied || self.awaits_reload && self.runs_new_file() {
             self.file.commit()?;
             return Ok(FileState::Replaced);
         }
@@ -252,18 +321,21 @@ impl Agent {
         }
         let restored = self.file.text.clone();
         drop(self.file);
+        let Some(config) = &self.config else {
+            return Ok(());
+        };
         let deadline = Instant::now() + RELOAD_TIME;
-        while !self.daemon.runs(&self.config) {
+        while !self.daemon.runs(config) {
             if Instant::now() > deadline {
                 return Ok(());
             }
             thread::park_timeout(POLL_INTERVAL);
         }
         // A later `apply` may have replaced the file, and must not find it locked.
-        if std::fs::read_to_string(&self.path).is_ok_and(|text| text == restored) {
+        if read(&self.path).is_ok_and(|text| text == restored) {
             let mut file = ConfigFile::open(&self.path)?;
-            if self.daemon.runs(&self.config) {
-                file.install(&self.text, &self.previous_text)?;
+            if file.text == restored && self.daemon.runs(config) {
+                file.install(&self.text)?;
                 file.commit()?;
             }
         }

@@ -1,110 +1,173 @@
 //! The connection to the agent on one node, through `ssh` and `sudo`.
 
-use std::env;
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Command};
+use std::process::Child;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::geteuid;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::interruption::is_interrupted;
-use super::messages::{Description, Opening, REPLY_MARK};
+use super::interruption::check_interruption;
+use super::login::Login;
+use super::messages::{Opening, REPLY_MARK};
+use super::target::{PASSWORD_PROMPT, SSH_VARIABLE, Target};
 use chinthe_config::{ErrorReport, Failure};
 
-const SSH_VARIABLE: &str = "CHINTHE_SSH";
-const SSH: &str = "ssh -T -o ConnectTimeout=10 -o ServerAliveInterval=5";
-/// The longest wait for a reply. It is enough for a reload of the cluster, and to type a password.
+/// The longest wait for a reply. It is enough for a reload of the cluster, and to type a password
+/// for `ssh`.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The most bytes that are read from each output of a node.
 const MAX_OUTPUT: u64 = 64 << 20;
+/// The most lines of standard error in a message. The last ones have the cause.
+const MAX_ERROR_LINES: usize = 5;
+
+/// Why no agent works on a node.
+pub(super) enum OpenError {
+    /// `ssh` or `sudo` has failed.
+    NoConnection(ErrorReport),
+    /// The agent has replied with an error.
+    Refused(ErrorReport),
+    /// No further node may be tried: the password is missing or wrong, or a signal has arrived.
+    Fatal(Failure),
+}
+
+impl From<OpenError> for ErrorReport {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::NoConnection(report) | OpenError::Refused(report) => report,
+            OpenError::Fatal(failure) => failure.into(),
+        }
+    }
+}
 
 /// Dropping the connection closes the agent's standard input.
 pub(super) struct Connection {
     child: Child,
     /// `None` after the connection is lost.
-    requests: Option<Sender<String>>,
-    replies: Receiver<String>,
-    errors: Receiver<String>,
-    has_replied: bool,
+    input: Option<Sender<Vec<u8>>>,
+    output: Receiver<Vec<u8>>,
+    errors: Receiver<Vec<u8>>,
+    /// The lines from `errors` that were read while `sudo` could ask for a password.
+    error_lines: Vec<Vec<u8>>,
 }
 
 impl Connection {
-    /// Starts the agent on `host`, or on this machine.
-    pub(super) fn open(
-        host: Option<&str>,
+    /// Starts an agent, and returns its reply to `opening`.
+    pub(super) fn open<T: DeserializeOwned>(
+        target: &Target,
+        login: &mut Login,
         opening: &Opening,
-    ) -> Result<(Self, Description), ErrorReport> {
-        let mut connection = Self::start(host).map_err(|error| {
-            Failure::without_hint(format!("can't start `ssh` or `sudo`: {error}"))
+    ) -> Result<(Self, T), OpenError> {
+        check_interruption().map_err(OpenError::Fatal)?;
+        let mut connection = Self::start(target).map_err(|error| {
+            OpenError::Fatal(Failure::without_hint(format!(
+                "can't start `ssh` or `sudo`: {error}"
+            )))
         })?;
-        connection.send(opening);
-        match connection.receive() {
-            Ok(description) => Ok((connection, description)),
-            Err(error) if connection.has_replied => Err(error),
-            Err(error) => {
-                // `ssh` may still wait for the host or for a password.
-                let _ = connection.child.kill();
-                Err(error.with_hint(&match host {
-                    Some(host) => format!("`ssh {host} sudo -n chinthe --version` has to work for your user; {SSH_VARIABLE} replaces `ssh`"),
-                    None => "`sudo chinthe --version` has to work for your user".to_owned(),
-                }))
-            }
+        if let Err(error) = connection.await_agent(target, login) {
+            // `ssh` may still wait for the host or for a password.
+            let _ = connection.child.kill();
+            return Err(error);
         }
+        connection.send(opening);
+        let reply = connection.receive().map_err(OpenError::Refused)?;
+        Ok((connection, reply))
     }
 
-    fn start(host: Option<&str>) -> io::Result<Self> {
-        let (stdin, mut input) = io::pipe()?;
+    fn start(target: &Target) -> io::Result<Self> {
+        let (stdin, mut writer) = io::pipe()?;
         let (output, stdout) = io::pipe()?;
         let (errors, stderr) = io::pipe()?;
-        let child = agent_command(host)?
+        let child = target
+            .agent_command()?
             .stdin(stdin)
             .stdout(stdout)
             .stderr(stderr)
             .spawn()?;
         // A write can block for as long as the network hangs.
-        let (requests, queued) = mpsc::channel::<String>();
-        thread::Builder::new().spawn(move || {
-            queued
-                .iter()
-                .try_for_each(|line| input.write_all(line.as_bytes()))
-        })?;
+        let (input, queued) = mpsc::channel::<Vec<u8>>();
+        thread::Builder::new()
+            .spawn(move || queued.iter().try_for_each(|line| writer.write_all(&line)))?;
         Ok(Self {
             child,
-            requests: Some(requests),
-            replies: read_lines(output)?,
-            errors: read_lines(errors)?,
-            has_replied: false,
+            input: Some(input),
+            output: read_lines(output)?,
+            errors: read_error_lines(errors)?,
+            error_lines: Vec::new(),
         })
+    }
+
+    /// Waits for the agent's first reply. Only meanwhile the password is sent, if `sudo` asks for it.
+    fn await_agent(&mut self, target: &Target, login: &mut Login) -> Result<(), OpenError> {
+        let mut deadline = Instant::now() + REPLY_TIMEOUT;
+        let mut has_sent_password = false;
+        while Instant::now() < deadline {
+            check_interruption().map_err(OpenError::Fatal)?;
+            match self.output.recv_timeout(POLL_INTERVAL / 10) {
+                Ok(line) if line.starts_with(REPLY_MARK.as_bytes()) => return Ok(()),
+                Ok(_) | Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+            while let Ok(line) = self.errors.try_recv() {
+                if !line.ends_with(PASSWORD_PROMPT.as_bytes()) {
+                    self.error_lines.push(line);
+                    continue;
+                }
+                if has_sent_password {
+                    login.forget_password();
+                    return Err(OpenError::Fatal(Failure::new(
+                        format!("`sudo` on `{}` has refused the password", target.name),
+                        "it was tried on no further node. All nodes that ask for a password need the same one",
+                    )));
+                }
+                let password = login.password_for(target).map_err(OpenError::Fatal)?;
+                self.send_line(password.as_bytes());
+                has_sent_password = true;
+                deadline = Instant::now() + REPLY_TIMEOUT;
+                // The lines before the prompt are only the lecture of `sudo`.
+                self.error_lines.clear();
+            }
+        }
+        let hint = format!(
+            "`{}` has to work for your user, and to show the same version as here; {SSH_VARIABLE} replaces `ssh`",
+            target.test_command()
+        );
+        if has_sent_password {
+            // With `passwd_tries=1`, `sudo` ends after a wrong password instead of asking again.
+            let message = self.close(
+                &format!("`sudo` on `{}` has started no agent", target.name),
+                login,
+            );
+            login.forget_password();
+            return Err(OpenError::Fatal(Failure::new(message, hint)));
+        }
+        let failure = Failure::new(self.close("no connection", login), hint);
+        Err(OpenError::NoConnection(failure.into()))
     }
 
     /// Sends a request without waiting. A failure shows in [`receive`](Self::receive).
     pub(super) fn send(&self, request: &impl Serialize) {
-        if let Some(requests) = &self.requests {
-            let _ = requests.send(serde_json::to_string(request).unwrap_or_default() + "\n");
+        self.send_line(&serde_json::to_vec(request).unwrap_or_default());
+    }
+
+    fn send_line(&self, line: &[u8]) {
+        if let Some(input) = &self.input {
+            let _ = input.send([line, b"\n"].concat());
         }
     }
 
-    /// Waits for the reply to the last request. A signal ends only the wait for the first reply.
+    /// Waits for the reply to the last request. A signal doesn't end the wait.
     pub(super) fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ErrorReport> {
         let deadline = Instant::now() + REPLY_TIMEOUT;
-        while self.requests.is_some()
-            && Instant::now() < deadline
-            && (self.has_replied || !is_interrupted())
+        while self.input.is_some()
+            && let Some(rest) = deadline.checked_duration_since(Instant::now())
+            && let Ok(line) = self.output.recv_timeout(rest)
         {
-            let line = match self.replies.recv_timeout(POLL_INTERVAL) {
-                Ok(line) => line,
-                Err(RecvTimeoutError::Timeout) => continue,
-                Err(RecvTimeoutError::Disconnected) => break,
-            };
-            if let Some(json) = line.strip_prefix(REPLY_MARK) {
-                self.has_replied = true;
-                return serde_json::from_str(json).map_err(|error| {
+            if let Some(json) = line.strip_prefix(REPLY_MARK.as_bytes()) {
+                return serde_json::from_slice(json).map_err(|error| {
                     Failure::new(
                         format!("invalid reply: {error}"),
                         "install the same version of chinthe on all nodes",
@@ -112,66 +175,56 @@ impl Connection {
                 })?;
             }
         }
-        self.requests = None;
-        let state = if self.has_replied {
-            "the connection is lost"
-        } else {
-            "no connection"
-        };
-        let errors = std::iter::from_fn(|| self.errors.recv_timeout(POLL_INTERVAL).ok());
-        let mut parts = vec![state.to_owned()];
-        parts.extend(errors.take(20).filter(|line| !line.is_empty()));
-        Err(Failure::without_hint(parts.join(": ")).into())
+        let message = self.close("the connection is lost", &Login::default());
+        Err(Failure::without_hint(message).into())
+    }
+
+    /// Closes the agent's input. Returns `state`, followed by what `ssh` and `sudo` have printed.
+    fn close(&mut self, state: &str, login: &Login) -> String {
+        self.input = None;
+        let mut lines = std::mem::take(&mut self.error_lines);
+        let later = std::iter::from_fn(|| self.errors.recv_timeout(POLL_INTERVAL).ok());
+        lines.extend(later.take(20));
+        // A terminal on the way would have echoed the password.
+        lines.retain(|line| !line.trim_ascii().is_empty() && !login.is_password(line.trim_ascii()));
+        let last = &lines[lines.len().saturating_sub(MAX_ERROR_LINES)..];
+        let mut parts = vec![state.into()];
+        parts.extend(
+            last.iter()
+                .map(|line| String::from_utf8_lossy(line.trim_ascii())),
+        );
+        parts.join(": ")
     }
 }
 
-fn read_lines(stream: impl Read + Send + 'static) -> io::Result<Receiver<String>> {
+fn read_lines(stream: impl Read + Send + 'static) -> io::Result<Receiver<Vec<u8>>> {
     let (sender, received) = mpsc::channel();
     thread::Builder::new().spawn(move || {
-        let mut lines = BufReader::new(stream.take(MAX_OUTPUT))
-            .split(b'\n')
-            .map_while(Result::ok);
-        lines.try_for_each(|line| sender.send(String::from_utf8_lossy(&line).trim().to_owned()))
+        let lines = BufReader::new(stream.take(MAX_OUTPUT)).split(b'\n');
+        lines
+            .map_while(Result::ok)
+            .try_for_each(|line| sender.send(line))
     })?;
     Ok(received)
 }
 
-fn agent_command(host: Option<&str>) -> io::Result<Command> {
-    let program = env::current_exe()?;
-    let Some(host) = host else {
-        let mut command = Command::new(if geteuid().is_root() { "env" } else { "sudo" });
-        command.arg(program).arg("apply-agent");
-        return Ok(command);
-    };
-    // The daemon has reported the host, and `ssh` must not take it for an option.
-    if host.starts_with('-')
-        || !host
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || ".:-_".contains(c))
-    {
-        return Err(io::Error::other(format!("{host:?} is no host name")));
-    }
-    // The `PATH` of `sudo` lacks /usr/local/bin on some distributions.
-    let script = r#"program=$(command -v chinthe || echo "$0"); [ "$(id -u)" = 0 ] || exec sudo -n "$program" apply-agent; exec "$program" apply-agent"#;
-    let own_path = program.to_string_lossy().replace('\'', r"'\''");
-    let replacement = env::var(SSH_VARIABLE).ok().filter(|ssh| !ssh.is_empty());
-    let ssh = replacement.as_deref().unwrap_or(SSH);
-    let mut command = Command::new("sh");
-    // Ctrl-C reaches `ssh`, too, and the connection is needed to restore the files.
-    command.args([
-        "-c",
-        &format!(r#"trap "" INT; exec {ssh} "$@""#),
-        "ssh",
-        host,
-    ]);
-    command.arg(format!("sh -c '{script}' '{own_path}'"));
-    // Under `sudo`, the keys are those of the user who has called it.
-    let id = |name| env::var(name).ok()?.parse::<u32>().ok();
-    if let Some((user, group)) = id("SUDO_UID").zip(id("SUDO_GID"))
-        && geteuid().is_root()
-        && replacement.is_none()
-    {
-        command.uid(user).gid(group);
-    }
-    Ok(command)
+/// Like [`read_lines`], but the prompt of `sudo` also ends a line.
+fn read_error_lines(stream: impl Read + Send + 'static) -> io::Result<Receiver<Vec<u8>>> {
+    /// Standard error has only messages.
+    const MAX_ERRORS: u64 = 1 << 20;
+    let (sender, received) = mpsc::channel();
+    thread::Builder::new().spawn(move || {
+        let mut line = Vec::new();
+        for byte in BufReader::new(stream.take(MAX_ERRORS))
+            .bytes()
+            .map_while(Result::ok)
+        {
+            line.push(byte);
+            if byte == b'\n' || line.ends_with(PASSWORD_PROMPT.as_bytes()) {
+                sender.send(std::mem::take(&mut line))?;
+            }
+        }
+        sender.send(line)
+    })?;
+    Ok(received)
 }

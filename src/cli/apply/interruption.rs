@@ -2,6 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use chinthe_config::Failure;
+
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
 /// From now on, `SIGINT`, `SIGTERM` and `SIGHUP` only set a flag.
@@ -18,4 +20,17 @@ pub(super) fn catch_signals() {
 
 pub(super) fn is_interrupted() -> bool {
     IS_INTERRUPTED.load(Ordering::Relaxed)
+}
+
+/// Fails after a signal.
+pub(super) fn check_interruption() -> Result<(), Failure> {
+    if is_interrupted() {
+        return Err(Failure::without_hint("interrupted"));
+    }
+    Ok(())
+}
+
+/// Ignores the signals so far. Ctrl-C in an editor also reaches this process.
+pub(super) fn forget_interruption() {
+    IS_INTERRUPTED.store(false, Ordering::Relaxed);
 }

@@ -6,6 +6,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use sha2::{Digest, Sha256};
+
 use crate::changes::hex;
 use crate::errors::Failure;
 use crate::model::Config;
@@ -33,6 +35,12 @@ impl Secret {
     /// The bytes, to derive keys from.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// A hash by which two hosts can compare their secrets without sending them.
+    pub fn fingerprint(&self) -> String {
+        let hash = Sha256::new_with_prefix("chinthe secret fingerprint").chain_update(&self.0);
+        hex(&hash.finalize())
     }
 }
 

@@ -8,7 +8,7 @@ use crate::doctor::{Case, Finding, Level, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
 use chinthe_core::{CheckFailure, CommandFailure, Tracked};
 use chinthe_health::{self as health, trial::Results};
-use chinthe_node::trial::{self, Trial};
+use chinthe_node::trial::{self, Tolerance, Trial};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const NO_RESULT_HINT: &str = "`chinthe status` shows the result of a running node";
@@ -42,7 +42,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         && findings.iter().all(|finding| finding.level != Level::Error)
         && let Err(refused) = trial::judge(
             &[(&baseline.node, &trial.forecast_from(baseline, &results))],
-            false,
+            Tolerance::Usual,
         )
     {
         let hint = "`chinthe reload` would refuse this file; `chinthe apply --dry-run FILE` tries it on all nodes";

@@ -89,6 +89,12 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
         (Some(_), None, None) if case.daemon_hangs => {
             Finding::ok(format!("`{name}`: {ip} is in use"))
         }
+        (_, None, None) if !case.has_secret && (answers || mac.is_some()) => Finding::skipped(
+            format!(
+                "`{name}`: {ip} is in use, and without the secret it is unknown whether a node holds it"
+            ),
+            "run this command again when it can read the secret",
+        ),
         (Some(mac), None, _) if answers || known_before.is_none() => {
             let at_peer = case
                 .peers

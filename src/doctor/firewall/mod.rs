@@ -68,7 +68,15 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
 /// The findings for the ports that the node didn't need `before` a reload.
 pub(super) fn check_additions(case: &Case, before: &Status) -> Vec<Finding> {
     let mut added = needed_packets(case);
-    added.retain(|packet| !was_needed(before, packet.port()));
+    let is_admin_port = |(protocol, port)| {
+        let address = SocketAddr::new(case.identity.address, port);
+        protocol == "tcp"
+            && case
+                .baseline
+                .as_ref()
+                .is_some_and(|baseline| baseline.has_admin_port(address))
+    };
+    added.retain(|packet| !was_needed(before, packet.port()) && !is_admin_port(packet.port()));
     if added.is_empty() || !rustix::process::geteuid().is_root() {
         return Vec::new();
     }
@@ -325,7 +333,8 @@ fn was_needed(status: &Status, (protocol, port): (&str, u16)) -> bool {
         .iter()
         .filter(|service| !service.is_forwarded);
     let mut listen = proxied.flat_map(|service| &service.listen);
-    let is_of_cluster = [chinthe_peers::PORT, beacon::PORT, tunnel::PORT].contains(&port);
+    let is_of_cluster =
+        protocol == "udp" && [chinthe_peers::PORT, beacon::PORT, tunnel::PORT].contains(&port);
     let is_local = protocol == "tcp"
         && status
             .vips

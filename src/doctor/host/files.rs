@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 
+use super::unit::Unit;
 use crate::doctor::{Case, Finding};
 use chinthe_config as config;
 use chinthe_report::admin::{Certificate, read_token};
@@ -33,7 +34,23 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         Err(error) => findings.push(error.into()),
     }
     findings.extend(HIDING.into_iter().filter_map(check_older_installation));
+    if case.unit.is_some() && !Unit::is_enabled() {
+        findings.push(unit_not_enabled(case));
+    }
     findings
+}
+
+fn unit_not_enabled(case: &Case) -> Finding {
+    let message = "the systemd unit is not enabled, so chinthe doesn't start at boot";
+    if case.status.is_some() {
+        Finding::warning(message, "`systemctl enable chinthe` enables it")
+    } else {
+        // That is the usual state before the first start.
+        Finding::note(
+            message,
+            "`systemctl enable --now chinthe` enables and starts it",
+        )
+    }
 }
 
 fn check_older_installation((older, packaged): (&str, &str)) -> Option<Finding> {

@@ -5,8 +5,14 @@
 //! them.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
 
 const NAME: &str = "chinthe.service";
 /// The directories with units. An earlier one overrides a later one.
@@ -121,8 +127,8 @@ impl Unit {
         )
     }
 
-    /// The value of an environment variable in the unit's processes.
-    pub(in crate::doctor) fn variable(&self, name: &str) -> Option<String> {
+    /// The variables that the unit sets. A later setting replaces an earlier one.
+    fn variables(&self) -> BTreeMap<String, String> {
         let files: Vec<String> = self
             .paths("EnvironmentFile")
             .filter_map(|file| fs::read_to_string(file).ok())
@@ -130,10 +136,69 @@ impl Unit {
         let settings = self
             .words("Environment")
             .chain(files.iter().flat_map(|text| text.lines()));
-        let value = settings
-            .filter_map(|setting| setting.trim().strip_prefix(name)?.strip_prefix('='))
-            .last();
-        Some(value?.trim_matches(['"', '\'']).to_owned()).filter(|value| !value.is_empty())
+        settings
+            .filter_map(|setting| setting.trim().split_once('='))
+            .filter(|(name, _)| !name.starts_with(['#', ';']))
+            .map(|(name, value)| (name.to_owned(), value.trim_matches(['"', '\'']).to_owned()))
+            .collect()
+    }
+
+    /// The value of an environment variable in the unit's processes.
+    pub(in crate::doctor) fn variable(&self, name: &str) -> Option<String> {
+        self.variables()
+            .remove(name)
+            .filter(|value| !value.is_empty())
+    }
+
+    /// The environment of the unit's processes, as far as commands depend on it.
+    pub(in crate::doctor) fn environment(&self) -> BTreeMap<String, OsString> {
+        let mut variables = BTreeMap::new();
+        // systemd sets these for a unit with `User`.
+        if let Some(Ok(Some(user))) = self.user().map(nix::unistd::User::from_name) {
+            variables.insert("HOME".to_owned(), user.dir.into());
+            variables.insert("USER".to_owned(), user.name.into());
+        }
+        variables.extend(
+            self.variables()
+                .into_iter()
+                .map(|(name, value)| (name, value.into())),
+        );
+        variables.insert("PATH".to_owned(), self.search_path().into());
+        variables
+    }
+
+    /// Gives the calling thread the mounts of the running unit, such as those of `ProtectHome`.
+    #[allow(unsafe_code)]
+    pub(in crate::doctor) fn enter_mounts() -> io::Result<()> {
+        let shown = Command::new("systemctl")
+            .args(["show", "--value", "--property", "MainPID", NAME])
+            .output()?;
+        let process = String::from_utf8_lossy(&shown.stdout).trim().parse::<u32>();
+        let mounts = File::open(format!(
+            "/proc/{}/ns/mnt",
+            process.map_err(io::Error::other)?
+        ))?;
+        // SAFETY: only `UnshareFlags::FILES` endangers descriptors that other threads hold.
+        unsafe { unshare_unsafe(UnshareFlags::FS) }?;
+        Ok(move_into_link_name_space(
+            mounts.as_fd(),
+            Some(LinkNameSpaceType::Mount),
+        )?)
+    }
+
+    /// Whether a link makes systemd start the unit at boot, as after `systemctl enable`.
+    pub(in crate::doctor) fn is_enabled() -> bool {
+        let lasting = DIRECTORIES
+            .iter()
+            .filter(|directory| !directory.starts_with("/run"));
+        let entries = lasting.filter_map(|directory| fs::read_dir(directory).ok());
+        entries.flatten().flatten().any(|entry| {
+            let path = entry.path();
+            let is_list = path
+                .extension()
+                .is_some_and(|ending| ending == "wants" || ending == "requires");
+            is_list && path.join(NAME).is_symlink()
+        })
     }
 
     /// The directories in which the unit's processes find programs.

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
-use crate::background::ReloadRequests;
 use crate::background::inbox::{InboxSender, Notification};
+use crate::background::{ReloadRequest, ReloadRequests};
 use crate::cluster::roster::scrape_targets;
 use crate::report::observer::Observer;
 use crate::report::snapshot::overrides;
+use crate::trial::Tolerance;
 use crate::upgrade::{Requester, StartReason, read_list};
 use chinthe_config::ErrorReport;
 use chinthe_core::Core;
@@ -144,14 +145,30 @@ impl Daemon for AdminDaemon {
 
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult> {
         let (answer, result) = oneshot::channel();
-        self.reload_requests.send(
-            Requester {
-                by: operator,
-                answer: Some(answer),
+        let requester = Requester {
+            by: operator,
+            answer: Some(answer),
+        };
+        self.reload_requests.send(match scope {
+            ReloadScope::Node { force } => {
+                ReloadRequest::Node(requester, Tolerance::of_command(force))
+            }
+            ReloadScope::Cluster {
+                without,
+                force,
+                is_tried,
+            } => ReloadRequest::Cluster {
+                requester,
+                without,
+                force,
+                is_tried,
             },
-            scope,
-        );
+        });
         result
+    }
+
+    fn record_refusal(&self, error: String) {
+        self.reload_requests.send(ReloadRequest::Refused(error));
     }
 
     fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
@@ -176,7 +193,7 @@ impl Daemon for AdminDaemon {
                 answer: Some(answer),
             };
             if if_new && !launcher.has_new_program() {
-                reload_requests.send(requester, ReloadScope::Node { force: false });
+                reload_requests.send(ReloadRequest::Node(requester, Tolerance::Removals));
             } else {
                 driver.send(Notification::StartNewDaemon(StartReason::Replace {
                     changed: None,

@@ -29,7 +29,7 @@ use crate::cluster::gossip_keys;
 use crate::cluster::reload_messages::{
     Answer, Member, Outcome, ReloadStep, Requests, StepRequest, View,
 };
-use crate::trial::{Forecast, judge};
+use crate::trial::{Forecast, Tolerance, judge};
 use crate::upgrade::Requester;
 use chinthe_config::{Config, ErrorReport, Failure, Secret, admin_listeners_digest};
 use chinthe_privileged::launcher::files::Files;
@@ -112,15 +112,26 @@ impl<'a> ClusterReload<'a> {
     }
 
     /// Reloads all nodes except those in `without`, or none if one refuses its files.
-    pub(crate) async fn run(&self, by: String, without: &[String], force: bool) -> ReloadResult {
-        let id = u64::from_ne_bytes(random());
+    /// With `is_tried` the checks don't run.
+    pub(crate) async fn run(
+        &self,
+        by: String,
+        without: &[String],
+        force: bool,
+        is_tried: bool,
+    ) -> ReloadResult {
+        let check = StepRequest {
+            id: u64::from_ne_bytes(random()),
+            step: ReloadStep::Check,
+            is_tried,
+        };
         let Accepted {
             mut own,
             expected,
             left_out,
             warnings,
         } = self
-            .check_all(id, without, force)
+            .check_all(check, without, force)
             .await
             .inspect_err(|refused| {
                 self.withdraw_request();
@@ -139,8 +150,8 @@ impl<'a> ClusterReload<'a> {
         let mut applied = self
             .collect(
                 StepRequest {
-                    id,
                     step: ReloadStep::Apply,
+                    ..check
                 },
                 expected.keys(),
                 Instant::now() + APPLY_TIMEOUT,
@@ -189,22 +200,21 @@ impl<'a> ClusterReload<'a> {
     /// Runs the check step on all nodes.
     async fn check_all(
         &self,
-        id: u64,
+        request: StepRequest,
         without: &[String],
         force: bool,
     ) -> Result<Accepted, ErrorReport> {
         let View {
-            mut members, names, ..
+            mut members,
+            names,
+            cluster,
+            ..
         } = self.view().await?;
-        let request = StepRequest {
-            id,
-            step: ReloadStep::Check,
-        };
         self.publish(gossip_keys::left_out_nodes(without));
         // All nodes run their checks at the same time.
         self.publish(gossip_keys::reload_request(Some(request)));
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let own = self.check().await;
+        let own = self.check(request.is_tried).await;
         if own.is_err() {
             // The other nodes probably have a copy of the file, and have to report it, too.
             self.collect(
@@ -230,6 +240,14 @@ impl<'a> ClusterReload<'a> {
             !without.contains(name) && !member.node.is_removed_by(&own.config)
         });
         left_out.retain(|name| *name != own.node && !members.contains_key(name));
+        // The nodes with the new name could no longer answer. `apply` asks each one through `ssh`.
+        if own.config.cluster.name != cluster && !members.is_empty() && !request.is_tried {
+            return Err(Failure::new(
+                "`reload --cluster` can't change `cluster.name`",
+                "no node has reloaded; `chinthe apply FILE` can change it",
+            )
+            .into());
+        }
         let mut checked = self.collect(request, members.keys(), deadline).await?;
         let members = self.view().await?.members;
         let mut forecasts = vec![(own.node.as_str(), &own.forecast)];
@@ -272,12 +290,10 @@ impl<'a> ClusterReload<'a> {
             );
         }
         if let [_] = hints[..] {
-            hints.push(
-                "every node needs the same valid file; `--without NODE` leaves one out".into(),
-            );
+            hints.push("every node needs the same valid file".into());
         }
         let expected = digests(checked, &hints.join("; "))?;
-        let warnings = judge(&forecasts, force).map_err(|refused| {
+        let warnings = judge(&forecasts, Tolerance::of_command(force)).map_err(|refused| {
             self.reloads.store_refusal(&own.digest, &refused);
             self.refused.notify_one();
             refused.with_hint("no node has reloaded")
@@ -331,6 +347,15 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
+    /// Reports the files on disk as refused, as after a check step that has failed with `error`.
+    pub(crate) async fn record_refusal(&self, error: &str) {
+        if let Some(digest) = self.reloads.digest_of_files().await {
+            self.reloads
+                .store_refusal(&digest, &Failure::without_hint(error).into());
+        }
+        self.refused.notify_one();
+    }
+
     /// Keeps refused files a problem until they are valid, because the next start would fail.
     async fn watch_refused_files(&self) {
         loop {
@@ -360,7 +385,7 @@ impl<'a> ClusterReload<'a> {
                 }
                 let outcome = match (request.step, stored.remove(&request.id)) {
                     (ReloadStep::Check, _) => self
-                        .check()
+                        .check(request.is_tried)
                         .await
                         .map(|checked| stored.entry(request.id).or_insert(checked).digest.clone()),
                     (ReloadStep::Apply, Some(checked)) => self
@@ -394,13 +419,13 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    async fn check(&self) -> Result<CheckedFiles, ErrorReport> {
+    async fn check(&self, is_tried: bool) -> Result<CheckedFiles, ErrorReport> {
         let read_at = Instant::now();
         let watch = |_: &ErrorReport| self.refused.notify_one();
         let files = self.reloads.read().await.inspect_err(watch)?;
         let (valid, forecast) = self
             .reloads
-            .try_out(files.clone())
+            .try_out(files.clone(), is_tried)
             .await
             .inspect_err(watch)?;
         Ok(CheckedFiles {
@@ -417,9 +442,9 @@ impl<'a> ClusterReload<'a> {
     async fn apply(&self, mut checked: CheckedFiles, by: String) -> ReloadResult {
         if checked.read_at < self.latest_read.get() {
             let accepted = checked.digest;
-            checked = self.check().await?;
+            checked = self.check(false).await?;
             if checked.digest != accepted {
-                judge(&[(&checked.node, &checked.forecast)], false)?;
+                judge(&[(&checked.node, &checked.forecast)], Tolerance::Usual)?;
             }
         }
         self.latest_read.set(checked.read_at);

@@ -27,12 +27,12 @@ use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::{Checks, Reloads};
 use crate::cluster::reload_messages::Requests;
 use crate::report::observer::Observer;
+use crate::trial::Tolerance;
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::{Config, Endpoint};
 use chinthe_privileged::launcher::files::FilesDigest;
 use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
-use chinthe_report::admin::ReloadScope;
 use chinthe_report::status::Summary;
 
 /// How often the host names of seeds are resolved again, because their addresses can change.
@@ -54,9 +54,16 @@ pub(super) struct Background {
 #[derive(Clone)]
 pub(super) struct ReloadRequests(Sender<ReloadRequest>);
 
-pub(super) struct ReloadRequest {
-    requester: Requester,
-    scope: ReloadScope,
+pub(super) enum ReloadRequest {
+    Node(Requester, Tolerance),
+    Cluster {
+        requester: Requester,
+        without: Vec<String>,
+        force: bool,
+        is_tried: bool,
+    },
+    /// `apply` has refused the file on disk with this error. Nothing is reloaded.
+    Refused(String),
 }
 
 pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
@@ -67,8 +74,8 @@ pub(super) fn reload_requests() -> (ReloadRequests, Receiver<ReloadRequest>) {
 impl ReloadRequests {
     /// Queues a reload request. Never blocks: if the queue is full, the request is dropped together
     /// with its reply channel.
-    pub(super) fn send(&self, requester: Requester, scope: ReloadScope) {
-        let _ = self.0.try_send(ReloadRequest { requester, scope });
+    pub(super) fn send(&self, request: ReloadRequest) {
+        let _ = self.0.try_send(request);
     }
 }
 
@@ -169,19 +176,29 @@ async fn read_configuration(
     if let Some(restored) = restored {
         reloads.report_other_files(restored).await;
     }
-    while let Some(ReloadRequest { requester, scope }) = requests.recv().await {
-        match scope {
-            ReloadScope::Cluster { without, force } => {
+    while let Some(request) = requests.recv().await {
+        match request {
+            ReloadRequest::Refused(error) => cluster_reload.record_refusal(&error).await,
+            ReloadRequest::Cluster {
+                requester,
+                without,
+                force,
+                is_tried,
+            } => {
                 // Skip a cluster reload whose client has disconnected, because no operator would see
                 // the result.
                 if let Some(answer) = requester.answer.filter(|answer| !answer.is_closed()) {
-                    let _ = answer.send(cluster_reload.run(requester.by, &without, force).await);
+                    let _ = answer.send(
+                        cluster_reload
+                            .run(requester.by, &without, force, is_tried)
+                            .await,
+                    );
                 }
             }
-            ReloadScope::Node { force } => {
+            ReloadRequest::Node(requester, tolerance) => {
                 cluster_reload.discard_checked_files();
                 reloads
-                    .apply(reloads.read().await, Checks::Run { force }, requester)
+                    .apply(reloads.read().await, Checks::Run(tolerance), requester)
                     .await;
             }
         }
@@ -241,13 +258,13 @@ async fn handle_signals(
 ) {
     loop {
         match signals.next().await {
-            Signal::HUP => reload_requests.send(
+            Signal::HUP => reload_requests.send(ReloadRequest::Node(
                 Requester {
                     by: "SIGHUP".into(),
                     answer: None,
                 },
-                ReloadScope::Node { force: false },
-            ),
+                Tolerance::Removals,
+            )),
             Signal::USR2 => {
                 let requester = Requester {
                     by: "SIGUSR2".into(),

@@ -13,7 +13,7 @@ use crate::background::inbox::{InboxSender, Notification};
 use crate::background::preparation::{Current, Method, RunningNode};
 use crate::setup::errors::launcher_error;
 use crate::setup::validation::Valid;
-use crate::trial::{Forecast, judge};
+use crate::trial::{Forecast, Tolerance, judge};
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::{self as config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
@@ -23,8 +23,7 @@ use chinthe_report::admin::{ReloadResult, Reloaded};
 /// Whether a reload runs the new and changed checks first.
 #[derive(Clone, Copy)]
 pub(crate) enum Checks {
-    /// With `force`, a predicted outage is only a warning.
-    Run { force: bool },
+    Run(Tolerance),
     /// The check step of a cluster reload has run them.
     Skip,
 }
@@ -104,8 +103,13 @@ impl Reloads {
             .send(Notification::Reload(checked.map(Box::new), requester));
     }
 
-    /// A dry run: makes the whole trial of a reload, and changes nothing.
-    pub(crate) async fn try_out(&self, files: Files) -> Result<(Valid, Forecast), ErrorReport> {
+    /// A dry run: makes the whole trial of a reload, and changes nothing. With `is_tried` the checks
+    /// don't run, and the forecast is empty.
+    pub(crate) async fn try_out(
+        &self,
+        files: Files,
+        is_tried: bool,
+    ) -> Result<(Valid, Forecast), ErrorReport> {
         let _turn = self.turn.lock().await;
         self.refusal.take();
         let running = self.current(false).await.ok_or_else(no_answer)??;
@@ -122,11 +126,22 @@ impl Reloads {
             valid.node.digest =
                 result.inspect_err(|error| self.store_refusal(&valid.node.digest, error))?;
         }
+        if is_tried {
+            return Ok((valid, Forecast::default()));
+        }
         run_blocking(move || {
             let forecast = running.forecast(&valid)?;
             Ok((valid, forecast))
         })
         .await
+    }
+
+    /// The digest of the configuration on disk; `None` if it is invalid.
+    pub(crate) async fn digest_of_files(&self) -> Option<String> {
+        let files = self.read().await.ok()?;
+        let running = self.current(false).await?.ok()?;
+        let digest = run_blocking(move || Ok(running.validate(&files)?.node.digest));
+        digest.await.ok()
     }
 
     /// Lets the configuration with this digest count as refused until the next trial.
@@ -229,11 +244,11 @@ fn try_for_reload(
     let valid = running.validate(files)?;
     valid.log_warnings();
     let mut warnings: Vec<_> = valid.lints.iter().map(config::Lint::with_line).collect();
-    if let Checks::Run { force } = checks
+    if let Checks::Run(tolerance) = checks
         && valid.node.config != running.node.config
     {
         let forecast = running.forecast(&valid)?;
-        for warning in judge(&[(&running.baseline.node, &forecast)], force)? {
+        for warning in judge(&[(&running.baseline.node, &forecast)], tolerance)? {
             tracing::warn!("{warning}");
             warnings.push(warning);
         }

@@ -311,7 +311,7 @@ pub(crate) fn reload_answers(mut answers: BTreeMap<String, Answer>) -> Vec<(Stri
         if let Err(error) = &mut answer.outcome {
             *error = shorten(error);
         }
-        let mut length = answer.forecast.outlooks.len();
+        let mut length = answer.forecast.outlooks.len() + write(&answer.forecast.cutoff).len();
         answer.forecast.findings.retain(|finding| {
             length += write(finding).len();
             length <= MAX_FORECAST_LENGTH
@@ -639,6 +639,7 @@ mod tests {
         let request = StepRequest {
             id: u64::MAX,
             step: crate::cluster::reload_messages::ReloadStep::Check,
+            is_tried: false,
         };
         let answer = Answer {
             request,

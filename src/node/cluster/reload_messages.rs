@@ -14,6 +14,9 @@ pub(crate) struct StepRequest {
     /// id.
     pub(crate) id: u64,
     pub(crate) step: ReloadStep,
+    /// `apply` has run the checks already. Version 0.6.0 runs them again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_tried: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +53,9 @@ pub struct Forecast {
     pub(crate) outlooks: String,
     /// The most serious ones come first.
     pub(crate) findings: Vec<Finding>,
+    /// The file removes an address or port that clients use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cutoff: Option<Failure>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,6 +96,8 @@ impl ExpectedNode {
 /// The members of the cluster and their answers, as the node that runs a cluster reload sees them.
 #[derive(Debug)]
 pub(crate) struct View {
+    /// The running `cluster.name`.
+    pub(crate) cluster: String,
     /// The digest of this node's running configuration.
     pub(crate) digest: String,
     /// The other nodes that the roster expects, by name.

@@ -106,7 +106,7 @@ pub(crate) fn check_forget(roster: &Roster, node: &Node, name: &str) -> Result<(
     if is_missing || record.is_some_and(|record| record.is_named) {
         return Err(Failure::new(
             format!("the configuration file names `{name}` or its address"),
-            "remove the node from `[cluster.nodes]` and `seeds` on all nodes, and run `chinthe reload --cluster`",
+            "remove the node from `[cluster.nodes]` and `seeds` with `chinthe edit`",
         ));
     }
     if roster.absent().any(|record| record.name == name) {

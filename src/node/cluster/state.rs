@@ -210,6 +210,7 @@ impl ClusterState {
                 )
             });
         View {
+            cluster: node.config.cluster.name.clone(),
             digest: node.digest.clone(),
             members: members.collect(),
             names: roster.names().map(str::to_owned).collect(),

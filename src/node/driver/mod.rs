@@ -406,6 +406,10 @@ impl Driver {
                     self.report.count_messages(Channel::Connections, "out", 1);
                 }
                 ForwarderReport::State(state) => {
+                    for count in state.counts.iter().filter(|count| count.begun > 0) {
+                        let clients = &mut self.services.clients;
+                        clients.record(config::Transport::Tcp, count.frontend, clock::now());
+                    }
                     self.services.forwarding.set_state(state, clock::now());
                     self.services.count_other_connections();
                 }
@@ -513,13 +517,13 @@ impl Driver {
                     is_signal: true, ..
                 } if self.postpone_reload() => {}
                 Notification::BeginReload { answer, .. } => {
-                    let current = || RunningNode {
+                    let current = self.check_can_change().map(|()| RunningNode {
                         node: self.node.clone(),
                         in_use: self.services.listeners.in_use(),
                         baseline: self.baseline(),
-                    };
+                    });
                     // The send fails only if the background thread has ended.
-                    let _ = answer.send(self.check_can_change().map(|()| current()));
+                    let _ = answer.send(current);
                 }
                 Notification::Baseline(answer) => {
                     // The send fails only if the admin client has disconnected.
@@ -898,7 +902,8 @@ impl Driver {
             .is_some()
     }
 
-    fn baseline(&self) -> Baseline {
+    fn baseline(&mut self) -> Baseline {
+        self.services.update_client_history(clock::now());
         let listeners = &self.services.listeners;
         let ports = listeners.in_use().iter().map(Listener::port).collect();
         let running = Running::new(&self.node, ports, self.voters());
@@ -907,6 +912,7 @@ impl Driver {
             &self.node,
             running,
             listeners.missing_ports(),
+            self.services.clients.used(),
             clock::now(),
         )
     }

@@ -12,6 +12,7 @@ use super::Driver;
 use super::network::SavedNetwork;
 use crate::guard_supervisor::SavedGuard;
 use crate::report::SavedReport;
+use crate::services::client_history::ClientHistory;
 use crate::setup::listeners::Opened;
 use crate::setup::ports::Ports;
 use crate::setup::validation::Running;
@@ -38,6 +39,7 @@ struct State {
     network: SavedNetwork,
     guard: SavedGuard,
     report: SavedReport,
+    clients: ClientHistory,
     /// The VIPs whose `notify` has to run again, each with the cause.
     owed_notify: BTreeMap<VipId, Cause>,
     /// If a reload has caused the upgrade: the changed options, and who has requested the reload.
@@ -177,6 +179,8 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
         return Ok(true);
     } else {
         let report = driver.report.save(&driver.core);
+        driver.services.update_client_history(now);
+        let clients = driver.services.clients.clone();
         let reloaded = request.map(|(changed, by)| (new.changes(changed).join(", "), by));
         // Read the clock again. The offer's time limit must not include the time that saving the
         // events took.
@@ -189,6 +193,7 @@ fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorRe
             network: driver.network.save(&driver.core),
             guard: driver.guard.save(),
             report,
+            clients,
             owed_notify: driver.health.notify.owed().collect(),
             reloaded,
             reload_again,
@@ -295,6 +300,7 @@ pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Re
     driver.core.restore(&state.core, inputs, now);
     driver.network.update_recipients(&driver.core);
     driver.report.restore(state.report, &driver.core, now);
+    driver.services.clients = state.clients;
     driver
         .health
         .notify

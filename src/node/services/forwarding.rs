@@ -489,6 +489,12 @@ impl Forwarding {
         counts
     }
 
+    /// The addresses with open connections, also those of other nodes.
+    pub(crate) fn frontends_with_connections(&self) -> impl Iterator<Item = SocketAddr> {
+        let open = self.state.counts.iter().filter(|count| count.open > 0);
+        open.map(|count| count.frontend)
+    }
+
     /// What the status shows; `None` without a service that the kernel forwards.
     pub(crate) fn status(&self) -> Option<status::Forwarding> {
         self.is_needed().then(|| status::Forwarding {

@@ -1,6 +1,7 @@
 //! How clients reach the backends: through the proxy or through the kernel, also after a VIP has
 //! moved.
 
+pub(crate) mod client_history;
 pub(crate) mod connection_log;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;
@@ -15,6 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::client_history::ClientHistory;
 use self::forwarding::Forwarding;
 use self::listeners::ProxyListeners;
 use self::paths::Paths;
@@ -39,6 +41,8 @@ const OVERLAP: Duration = Duration::from_secs(1);
 /// updates, and a small configuration waits only microseconds.
 const POOLS_PAUSE_FACTOR: u32 = 10;
 const LONGEST_POOLS_PAUSE: Duration = Duration::from_millis(100);
+/// How often the addresses with clients are read.
+const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Everything that carries the clients' connections.
 pub(crate) struct Services {
@@ -48,6 +52,8 @@ pub(crate) struct Services {
     pub(crate) forwarding: Forwarding,
     pub(crate) paths: Paths,
     pub(crate) old_daemons: OldDaemons,
+    pub(crate) clients: ClientHistory,
+    clients_due: Time,
     /// The running counts of the connections to each VIP: the proxy workers' count, and the guard's
     /// count for local programs once it has arrived.
     counts: BTreeMap<VipId, (ConnectionCount, Option<u64>)>,
@@ -66,6 +72,8 @@ impl Services {
             forwarding,
             paths: Paths::default(),
             old_daemons: OldDaemons::default(),
+            clients: ClientHistory::default(),
+            clients_due: Time::ZERO,
             counts: BTreeMap::new(),
             overlap_until: None,
             has_outdated_pools: false,
@@ -155,6 +163,20 @@ impl Services {
         }
         self.forwarding
             .update(core, &node.config, &node.identity.name, launcher, now);
+        if now >= self.clients_due {
+            self.update_client_history(now);
+        }
+    }
+
+    /// Records the proxy's latest clients, and the open connections that the kernel forwards.
+    pub(crate) fn update_client_history(&mut self, now: Time) {
+        self.clients_due = now + HISTORY_INTERVAL;
+        self.clients.remove_expired(now);
+        let forwarded = self.forwarding.frontends_with_connections();
+        let forwarded = forwarded.map(|address| (Transport::Tcp, address));
+        for (transport, address) in self.proxy.take_used_frontends().chain(forwarded) {
+            self.clients.record(transport, address, now);
+        }
     }
 
     /// An input for the core for each service whose clients this node has begun or ceased to

@@ -66,7 +66,8 @@ pub(crate) struct Running {
     pub(crate) ports: Ports,
     pub(crate) admin_ports: Vec<SocketAddr>,
     lacks_forwarding: bool,
-    voters: Option<RunningVoters>,
+    /// `None` without a majority.
+    pub(crate) voters: Option<RunningVoters>,
 }
 
 impl Running {

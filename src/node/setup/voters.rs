@@ -116,7 +116,7 @@ format!("no majority of the new `cluster.nodes` would vote; silent or starting: 
                 steps.len()
             ),
             format!(
-                "use one `chinthe reload --cluster` for each step: {}. If the other nodes have the new list already, restart this one",
+                "apply each step by itself: {}. If the other nodes have the new list already, restart this one",
                 steps.join("; then ")
             ),
         )

@@ -30,6 +30,9 @@ pub struct Baseline {
     pub(crate) running: Running,
     /// The configured ports that the node could not open after a crash.
     pub(super) missing_ports: Ports,
+    /// The addresses of services that had a client in the last five minutes.
+    #[serde(default)]
+    pub(super) used_ports: Ports,
     pub(super) services: Vec<RunningService>,
     pub(super) backends: Vec<(BackendId, RunningBackend)>,
     /// The backends that an operator has taken out of service, with their configured addresses.
@@ -74,6 +77,7 @@ impl Baseline {
         node: &Node,
         running: Running,
         missing_ports: Ports,
+        used_ports: Ports,
         now: Time,
     ) -> Self {
         let config = &node.config;
@@ -139,6 +143,7 @@ impl Baseline {
             expected: roster::expected_nodes(core.roster()),
             running,
             missing_ports,
+            used_ports,
             services: services.collect(),
             backends,
             drained,
@@ -151,6 +156,11 @@ impl Baseline {
     /// Whether the node runs with `config`, apart from the options that may differ between nodes.
     pub fn runs(&self, config: &config::Config) -> bool {
         config::hex(&config::digest(config)).starts_with(&self.digest)
+    }
+
+    /// Whether the node's admin server listens at `address`.
+    pub fn has_admin_port(&self, address: SocketAddr) -> bool {
+        self.running.admin_ports.contains(&address)
     }
 
     /// The running VIPs whose clients `vip` gets. The addresses count, because a VIP can be renamed.

@@ -10,6 +10,7 @@ use crate::setup::ports::overlap;
 use chinthe_config::interfaces::Interface;
 use chinthe_config::{
     Announce, Backend, Check, CheckKind, Config, Failure, Service, Track, Transport, Vip,
+    duration_text,
 };
 use chinthe_core::{
     BackendId, CheckResult, CommandFailure, Contribution, Outlook, ServiceId, Tracked, Verdict,
@@ -454,6 +455,15 @@ impl Prediction<'_> {
                     service.name
                 )));
             }
+        }
+        if config.cluster.needs_majority && self.baseline.running.voters.is_none() {
+            warnings.push(Failure::new(
+                format!(
+                    "turning the quorum on leaves the VIPs without a holder for about {}, until the nodes vote",
+                    duration_text(config.cluster.hang_timeout)
+                ),
+                "choose a quiet time, because proxied connections can end",
+            ));
         }
         warnings.extend(self.ended_drains());
         warnings.extend(

@@ -6,13 +6,16 @@
 //! | the file alone | `chinthe_config::load` | `check`, and all below |
 //! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
 //! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::forecast`] | reload, `apply`, `doctor` |
+//! | the addresses and ports that the file removes although clients use them | `cutoff.rs` | reload, `apply`, `doctor` |
 //! | the firewall, which only root can read | [`Forecast::add_blocked_services`] | the commands `reload` and `apply` |
 //!
 //! A reload runs the trial in the daemon. `doctor` and `apply` run it in their own process, because
-//! their file needn't be the daemon's. They get the [`Baseline`] from the daemon.
+//! their file needn't be the daemon's. They get the [`Baseline`] from the daemon. The reload of `apply`
+//! then doesn't run the checks again.
 
 mod addresses;
 mod baseline;
+mod cutoff;
 mod forecast;
 mod verdict;
 
@@ -20,6 +23,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 
+use self::addresses::UsedAddresses;
 use crate::setup::errors::thread_error;
 use crate::setup::ports::{Ports, admin_ports, try_admin_port, try_port};
 use crate::setup::validation::{self, Before};
@@ -30,7 +34,8 @@ use chinthe_health::trial::Results;
 
 pub use self::addresses::send_and_connect;
 pub use self::baseline::Baseline;
-pub use self::verdict::judge;
+pub(crate) use self::cutoff::IN_USE_FOR;
+pub use self::verdict::{Tolerance, judge};
 pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
 pub use crate::setup::ports::{PortState, PortUse};
 
@@ -155,24 +160,19 @@ impl Trial<'_> {
     /// Blocks for up to 12 s.
     pub fn forecast(self, baseline: &Baseline) -> Result<Forecast, Failure> {
         let (results, used) = addresses::probe_during(self.config, baseline, || self.run_checks());
-        Ok(forecast::predict(
-            self.config,
-            baseline,
-            &results?,
-            &used,
-            &interfaces::list(),
-        ))
+        Ok(self.predict(baseline, &results?, &used))
     }
 
     /// The forecast from the results of [`run_checks`](Self::run_checks) alone.
     pub fn forecast_from(self, baseline: &Baseline, results: &Results) -> Forecast {
-        forecast::predict(
-            self.config,
-            baseline,
-            results,
-            &addresses::UsedAddresses::new(),
-            &interfaces::list(),
-        )
+        self.predict(baseline, results, &UsedAddresses::new())
+    }
+
+    fn predict(self, baseline: &Baseline, results: &Results, used: &UsedAddresses) -> Forecast {
+        Forecast {
+            cutoff: cutoff::find(self.config, baseline),
+            ..forecast::predict(self.config, baseline, results, used, &interfaces::list())
+        }
     }
 }
 

@@ -255,10 +255,17 @@ pub fn reload(
 ) -> Result<Reloaded, ClientError> {
     let (mut query, force) = match scope {
         ReloadScope::Node { force } => (String::new(), force),
-        ReloadScope::Cluster { without, force } => (
-            format!("cluster&without={}", encode(&without.join(","))),
+        ReloadScope::Cluster {
+            without,
             force,
-        ),
+            is_tried,
+        } => {
+            let tried = if *is_tried { "&tried" } else { "" };
+            (
+                format!("cluster&without={}{tried}", encode(&without.join(","))),
+                force,
+            )
+        }
     };
     if *force {
         query.push_str("&force");
@@ -269,6 +276,19 @@ pub fn reload(
         token,
         &format!("/api/v1/reload?{query}"),
     )
+}
+
+/// Reports to a node that `apply` has refused the file on its disk. Blocks for up to 5 s.
+pub fn report_refusal(
+    target: &ServerAddress,
+    token: Option<&str>,
+    error: &str,
+) -> Result<(), ClientError> {
+    /// The request has to fit into the server's limit for headers.
+    const MAX_CHARACTERS: usize = 400;
+    let error: String = error.chars().take(MAX_CHARACTERS).collect();
+    let path = format!("/api/v1/refusal?error={}", encode(&error));
+    request_change(REQUEST_TIMEOUT, target, token, &path)
 }
 
 /// Upgrades a node: replaces its daemon by the installed binary. With `if_new`, the node only

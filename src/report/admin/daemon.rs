@@ -49,6 +49,9 @@ pub trait Daemon {
     ) -> oneshot::Receiver<OverrideResult>;
     /// Reads the configuration file again, on the nodes of `scope`.
     fn reload(&self, operator: String, scope: ReloadScope) -> oneshot::Receiver<ReloadResult>;
+    /// Records that `apply` has refused the file on this node's disk, with this error. The status
+    /// reports that until the file changes.
+    fn record_refusal(&self, _error: String) {}
     /// The state with which `doctor` and `apply` compare a file. Its format can change with each version.
     fn baseline(&self) -> oneshot::Receiver<serde_json::Value> {
         oneshot::channel().1
@@ -143,6 +146,8 @@ pub enum ReloadScope {
         without: Vec<String>,
         /// Reload although the trial predicts an outage.
         force: bool,
+        /// `apply` has run and judged the trial on each node, so the checks don't run again.
+        is_tried: bool,
     },
 }
 

@@ -29,7 +29,7 @@ pub use access::{Token, read_token};
 pub use bind::{BindError, SocketListener, bind_socket, bind_tcp, tcp_failure};
 pub use client::{
     ClientError, ServerAddress, adopt, fetch_baseline, fetch_connections, fetch_events,
-    fetch_status, follow_events, forget, reload, set_override, upgrade,
+    fetch_status, follow_events, forget, reload, report_refusal, set_override, upgrade,
 };
 pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, ReloadScope,

@@ -19,11 +19,12 @@ const FORGET: &str = "/api/v1/forget";
 const EVENTS: &str = "/api/v1/events";
 /// Lists the operator overrides in force, and sets one by `POST`.
 const ADMINISTRATION: &str = "/api/v1/administration";
+const REFUSAL: &str = "/api/v1/refusal";
 const RELOAD: &str = "/api/v1/reload";
 const UPGRADE: &str = "/api/v1/upgrade";
 
 /// All paths that the server answers. The request counts have a label for each.
-pub(super) const PATHS: [&str; 18] = [
+pub(super) const PATHS: [&str; 19] = [
     "/",
     page::STYLE,
     page::SCRIPT,
@@ -40,6 +41,7 @@ pub(super) const PATHS: [&str; 18] = [
     EVENTS,
     FORGET,
     ADMINISTRATION,
+    REFUSAL,
     RELOAD,
     UPGRADE,
 ];
@@ -111,10 +113,10 @@ async fn answer_path(
             span.record("http.response.status_code", reply.status().as_u16());
             reply
         }
-        (&Method::POST, ADOPT | FORGET | RELOAD | UPGRADE) => {
+        (&Method::POST, ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE) => {
             change(path, request, client, context).await
         }
-        (_, ADOPT | FORGET | RELOAD | UPGRADE) => method_not_allowed("POST"),
+        (_, ADOPT | FORGET | REFUSAL | RELOAD | UPGRADE) => method_not_allowed("POST"),
         (&Method::GET | &Method::HEAD, CONNECTIONS) => {
             // Listing connections needs an operator's rights. The addresses and ports of clients
             // are personal data, and all that an attacker needs to aim forged packets at a
@@ -164,13 +166,22 @@ async fn change(
         ADMINISTRATION => operator_api::set_override(request, operator, daemon).await,
         ADOPT => operator_api::adopt(&request, operator, daemon).await,
         FORGET => operator_api::forget(&request, operator, daemon).await,
+        REFUSAL => {
+            let error = parameter(request.uri().query().unwrap_or_default(), "error");
+            daemon.record_refusal(error.unwrap_or_default().replace(char::is_control, " "));
+            closing(json(&()))
+        }
         RELOAD => {
             let without =
                 parameter(request.uri().query().unwrap_or_default(), "without").unwrap_or_default();
             let without = without.split_terminator(',').map(str::to_owned).collect();
             let force = has("force");
             let scope = if has("cluster") {
-                ReloadScope::Cluster { without, force }
+                ReloadScope::Cluster {
+                    without,
+                    force,
+                    is_tried: has("tried"),
+                }
             } else {
                 ReloadScope::Node { force }
             };

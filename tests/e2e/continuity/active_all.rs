@@ -536,7 +536,7 @@ fn the_connections_of_a_removed_port_continue_on_all_nodes(sandbox: Sandbox) -> 
         fs::write(node.config(), &text)?;
         host::prepare(node)?;
     }
-    cluster.tell(1, "reload --cluster")?;
+    cluster.tell(1, "reload --cluster --force")?;
     cluster.await_well()?;
     let [target, _] = cluster.targets(ECHO_PORT);
     let refusal = cluster.on_client(|| Ok(TcpStream::connect_timeout(&target, WAIT_TIMEOUT)))?;
@@ -713,7 +713,8 @@ fn routed_vips_come_and_go_also_in_the_subnet_of_the_nodes(sandbox: Sandbox) -> 
             .nodes()
             .iter()
             .try_for_each(|node| fs::write(node.config(), text))?;
-        Ok(cluster.tell(1, "reload --cluster").map(drop)?)
+        // Each file but the first removes a VIP that has had clients.
+        Ok(cluster.tell(1, "reload --cluster --force").map(drop)?)
     };
     for address in ["10.0.1.77", "10.99.0.2"] {
         let vip =

@@ -13,7 +13,7 @@ use crate::support::cluster::{self, VIP, WAIT_TIMEOUT, has_vip, sum};
 use crate::support::echo::{ask, serve_each};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
-use crate::support::reload::change;
+use crate::support::reload::force;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(the_proxy_passes_all_scenarios).long(),
@@ -155,7 +155,7 @@ impl Service<'_> {
         Ok(())
     }
 
-    /// Reloads the node with this service.
+    /// Reloads the node with this service, which replaces that of the previous scenario.
     fn configure(&self, options: &str, backends: &[u8]) -> Outcome {
         let Self { mode, port, .. } = self;
         let backend =
@@ -169,7 +169,7 @@ impl Service<'_> {
         let service = format!(
             "[[service]]\nname = 'port{port}'\nlisten = ['0.0.0.0:{port}']\nforward = '{mode}'\n{check}\n{options}\nbackend = [{backends}]\n"
         );
-        change(self.node, &(cluster() + &service)).map(drop)
+        force(self.node, &(cluster() + &service)).map(drop)
     }
 
     fn tell(&self, command: &str, backend: u8) -> Outcome {

@@ -17,7 +17,7 @@ use crate::support::guide;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_listed, await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::reload;
+use crate::support::{reload, ssh};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(three_voters_become_five_and_three_again_by_the_guide_without_a_gap).long(),
@@ -34,11 +34,12 @@ const GUIDE: &str = concat!(
 /// The operator's directory. It also has the program under its usual name.
 const DIRECTORY: &str = "/run/operator";
 
-/// The guide's `ssh` and `scp` print their arguments, and wait until the test has carried them out.
+/// The guide's `ssh`, `scp` and `chinthe` print their arguments, and wait until the test has carried them out.
 const REMOTE_COMMANDS: &str = r#"
 exec 3<&0
 ssh() { echo "ssh $*"; read -r <&3; }
 scp() { echo "scp $*"; read -r <&3; }
+chinthe() { echo "chinthe $*"; read -r <&3; }
 "#;
 
 /// The file of three nodes, without a quorum.
@@ -85,7 +86,7 @@ fn follow(lab: &Lab, heading: &str) -> Outcome {
     Ok(())
 }
 
-/// Carries out `ssh` or `scp`. The lab has installed program and secret, and stands in for systemd.
+/// Carries out `ssh`, `scp` or `chinthe apply`. The lab has installed program and secret, and stands in for systemd.
 fn run_remotely(lab: &Lab, words: &[&str]) -> Outcome {
     let node = |host: &str| lab.node(if host == "spare" { "ha4" } else { host });
     // Without `--node`, a node finds its name by its address.
@@ -94,6 +95,11 @@ fn run_remotely(lab: &Lab, words: &[&str]) -> Outcome {
     };
     let stop = |node: &Node| node.terminate().and_then(|()| node.wait_exit(WAIT_TIMEOUT));
     match *words {
+        ["chinthe", "apply", file] => {
+            // The operator's machine is no node.
+            let mut command = lab.machine("client")?.command(CHINTHE);
+            ssh::connect(command.arg("apply").arg(format!("{DIRECTORY}/{file}"))).succeed()?;
+        }
         ["scp", "chinthe.deb", _] | ["ssh", _, "dpkg" | "install", ..] => {}
         ["scp", "chinthe.toml", target] => {
             let host = target.trim_end_matches(":/etc/chinthe/");
@@ -139,6 +145,7 @@ fn three_voters_become_five_and_three_again_by_the_guide_without_a_gap(
     let cluster = start(sandbox, file.clone())?;
     let lab = &cluster.lab;
     let all = ["ha1", "ha2", "ha3", "ha4", "ha5"];
+    ssh::start_servers(lab)?;
     fs::create_dir(DIRECTORY)?;
     symlink(CHINTHE, format!("{DIRECTORY}/chinthe"))?;
     fs::write(format!("{DIRECTORY}/chinthe.toml"), file)?;

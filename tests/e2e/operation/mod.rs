@@ -1,5 +1,6 @@
 //! What an operator does: start, stop, reload, upgrade, overrides and diagnosis.
 
+mod apply;
 mod cluster_overrides;
 mod cluster_reload;
 mod command_line;
@@ -24,6 +25,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     reload::TESTS,
     reload_vips::TESTS,
     cluster_reload::TESTS,
+    apply::TESTS,
     trial::TESTS,
     upgrade::TESTS,
     restart::TESTS,

@@ -14,7 +14,7 @@ use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
 use crate::support::program::Program;
-use crate::support::reload::{answers, change, digest, file, ready, reload, shows, term};
+use crate::support::reload::{answers, change, digest, file, force, ready, reload, shows, term};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_hundred_reloads_under_load_lose_no_request_and_move_no_vip).heavy(),
@@ -107,7 +107,7 @@ fn a_new_priority_moves_the_vip_when_both_nodes_have_the_file(sandbox: Sandbox) 
     };
     let said = change(ha1, &lower)?;
     assert!(
-        said.starts_with("reloaded: vi_1: priority (config "),
+        said.starts_with("reloaded: vi_1: priority.ha1 101 -> 90 (config "),
         "{said}"
     );
     let now = digest(ha1)?;
@@ -145,7 +145,7 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     let alone = &original[..web2];
     let said = change(ha1, alone)?;
     assert!(
-        said.starts_with("reloaded: backend myweb/web2 removed (config "),
+        said.starts_with("reloaded: backend myweb/web2 removed at 192.168.56.12:80 (config "),
         "{said}"
     );
     assert!(backend(ha1, "web2").is_err());
@@ -158,7 +158,7 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
 
     let said = change(ha1, &original)?;
     assert!(
-        said.starts_with("reloaded: backend myweb/web2 added (config "),
+        said.starts_with("reloaded: backend myweb/web2 added at 192.168.56.12:80 (config "),
         "{said}"
     );
     cluster.wait_for("web2 to be up", || shows(ha1, "web2", "up"))?;
@@ -181,7 +181,7 @@ fn backends_come_go_and_change_their_share_while_clients_ask(sandbox: Sandbox) -
     answers(&cluster, began, 50)?;
     let said = change(ha1, &third)?;
     assert!(
-        said.contains("myweb/web1: address, myweb/web2: address, myweb/web1: weight"),
+        said.contains(&format!("myweb/web1: address {one}:80 -> {two}:80, myweb/web2: address {two}:80 -> {one}:80, myweb/web1: weight 1 -> 0")),
         "{said}"
     );
     cluster.wait_for("both to be up again", || {
@@ -393,7 +393,7 @@ fn a_check_that_is_added_counts_and_one_that_is_removed_does_not(sandbox: Sandbo
         .with_item("vip.0.track.0", toml("{ check = 'new', weight = -10 }"));
     let said = change(ha1, &other)?;
     assert!(
-        said.starts_with("reloaded: check new added, check old removed, vi_1: track (config "),
+        said.starts_with("reloaded: check new added, check old removed, vi_1: track ["),
         "{said}"
     );
     assert_eq!(up("old")?, None);
@@ -442,7 +442,7 @@ fn with_cluster_every_node_reloads_its_own_file_once(sandbox: Sandbox) -> Outcom
     let (status, said) = reload_cluster(ha1)?;
     assert_eq!(status, Some(0), "{said}");
     assert!(
-        said.starts_with("reloaded: myweb/web1: weight (config ")
+        said.starts_with("reloaded: myweb/web1: weight 1 -> 2 (config ")
             && said.contains("\nalso reloaded: ha2 "),
         "{said}"
     );
@@ -505,7 +505,7 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     let both = original.with_text("[[service]]", &format!("{second}[[service]]"));
     let said = change(ha1, &both)?;
     assert!(
-        said.starts_with("reloaded: service second added (config "),
+        said.starts_with("reloaded: service second added at ["),
         "{said}"
     );
     cluster.wait_for("the second service", || {
@@ -524,18 +524,15 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     );
 
     let elsewhere = both.with("service.0.listen.0", "0.0.0.0:8081");
-    let said = change(ha1, &elsewhere)?;
-    assert!(
-        said.starts_with("reloaded: second: listen (config "),
-        "{said}"
-    );
+    let said = force(ha1, &elsewhere)?;
+    assert!(said.starts_with("reloaded: second: listen ["), "{said}");
     cluster.wait_for("the new port", || ask(8081).is_ok_and(|who| who == "web1"))?;
     cluster.wait_for("the old port to be closed", || ask(8080).is_err())?;
 
     let disabled = elsewhere.with_options("service.0", "enabled = false");
-    let said = change(ha1, &disabled)?;
+    let said = force(ha1, &disabled)?;
     assert!(
-        said.starts_with("reloaded: second: enabled (config "),
+        said.starts_with("reloaded: second: enabled true -> false (config "),
         "{said}"
     );
     cluster.wait_for("the disabled service to be closed", || ask(8081).is_err())?;
@@ -566,9 +563,9 @@ fn services_come_and_go_and_listen_elsewhere_while_clients_ask(sandbox: Sandbox)
     drop(theirs);
     assert_eq!(ask(8081)?, "web1");
 
-    let said = change(ha1, &original)?;
+    let said = force(ha1, &original)?;
     assert!(
-        said.starts_with("reloaded: service second removed (config "),
+        said.starts_with("reloaded: service second removed at ["),
         "{said}"
     );
     cluster.wait_for("its port to be closed", || ask(8081).is_err())?;

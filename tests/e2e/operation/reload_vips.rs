@@ -11,7 +11,7 @@ use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_none, await_problem};
 use crate::support::program::Program;
-use crate::support::reload::{answers, change, file, ready, reload, term};
+use crate::support::reload::{answers, change, file, force, ready, reload, term};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(vips_and_services_come_and_go_without_a_loss),
@@ -89,7 +89,9 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let first_term = term(ha1)?;
     let mut before = [0.0; 2];
     for round in 0..reloads / 2 {
-        assert!(change(ha1, &larger)?.contains("vip vi_2 added, service more added"));
+        assert!(
+            change(ha1, &larger)?.contains("vip vi_2 added at 192.168.56.70, service more added")
+        );
         change(ha2, &larger)?;
         cluster.wait_for("ha1 to hold the new VIP", || {
             has_address(ha1.machine(), SECOND)
@@ -97,8 +99,8 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
         let client = cluster.lab.client(cluster::requests_to((SECOND, 81)))?;
         cluster.wait_for("an answer through it", || client.first_answer().is_some())?;
         drop(client);
-        change(ha2, &original)?;
-        change(ha1, &original)?;
+        force(ha2, &original)?;
+        force(ha1, &original)?;
         // Its lease would last longer.
         cluster
             .lab

@@ -2,21 +2,24 @@
 
 use std::error::Error;
 use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, Node, Sandbox};
 
-use crate::support::cluster::{self, DEFAULT_CONFIG, WAIT_TIMEOUT, is_ready};
-use crate::support::echo::listen_on;
+use crate::support::cluster::{self, DEFAULT_CONFIG, VIP, WAIT_TIMEOUT, is_ready};
+use crate::support::echo::{ask, listen_on, serve_echo};
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::{await_problem, problems};
 use crate::support::program::Program;
-use crate::support::reload::{answers, digest, ready, reload};
+use crate::support::reload::{answers, digest, force, ready, reload};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced),
+    test_fn!(the_removal_of_an_address_or_port_in_use_needs_force),
     test_fn!(failures_that_leave_the_clients_served_and_removals_are_only_warnings).long(),
     test_fn!(reload_doctor_and_status_agree_about_a_port_of_another_program).long(),
     test_fn!(the_trial_of_1000_silent_backends_takes_two_timeouts).heavy(),
@@ -149,6 +152,124 @@ fn a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced(sandbox: San
     await_no_refusal(lab)?;
     fs::write(ha1.config(), with_required_check("false"))?;
     ha1.command().arg("upgrade").succeed()?;
+    Ok(())
+}
+
+fn the_removal_of_an_address_or_port_in_use_needs_force(sandbox: Sandbox) -> Outcome {
+    let service = |name: &str, options: &str| {
+        format!(
+            "[[service]]\nname = '{name}'\n{options}\nbackend = [{{ name = 'web1', address = '192.168.56.11:80' }}]\n"
+        )
+    };
+    let vip = |host: u8| {
+        format!(
+            "[[vip]]\nname = 'v{host}'\naddress = '192.168.56.{host}'\ninterface = 'eth1'\npriority = {{ ha1 = 101 }}\nlocal_ports = [90]\n"
+        )
+    };
+    // Each part of the file, and what its removal would cut off. Only path checks reach the last three.
+    let parts = [
+        (
+            service("tcp", "listen = ['*:81']"),
+            Some("192.168.56.69:81/tcp"),
+        ),
+        (
+            service("udp", "listen = ['*:82']\nprotocol = 'udp'"),
+            Some("192.168.56.69:82/udp"),
+        ),
+        (
+            service("kernel", "listen = ['*:83']\nforward = 'kernel'"),
+            Some("192.168.56.69:83/tcp"),
+        ),
+        (vip(70), Some("192.168.56.70")),
+        (vip(71), Some("192.168.56.71:90/tcp")),
+        (vip(72), None),
+        (
+            service("idle", "listen = ['*:84']")
+                + &service("idle_udp", "listen = ['*:84']\nprotocol = 'udp'"),
+            None,
+        ),
+        (
+            service("idle_kernel", "listen = ['*:85']\nforward = 'kernel'"),
+            None,
+        ),
+    ];
+    let file = |is_kept: &dyn Fn(usize) -> bool| -> String {
+        let kept = parts
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| is_kept(*index));
+        kept.fold(DEFAULT_CONFIG.to_owned(), |file, (_, (part, _))| {
+            file + part
+        })
+    };
+    let lab = cluster::with_file(sandbox, file(&|_| true))
+        .without_daemons()
+        .start()?;
+    for node in lab.nodes() {
+        serve_echo(listen_on(node.machine(), "0.0.0.0:90")?);
+        node.start()?;
+    }
+    let cluster = cluster::Cluster::watch(lab)?;
+    let lab = &cluster.lab;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    cluster.wait_for("ha1 to hold all VIPs, and the path checks", || {
+        let vips = ha2
+            .status()
+            .ok()
+            .and_then(|status| status["vips"].as_array().cloned());
+        let is_checked = |service| {
+            let label = format!("service=\"{service}\"");
+            cluster::sum(ha2, "chinthe_vip_path_up", &[&label]).is_ok_and(|up| up >= 4.0)
+        };
+        vips.is_some_and(|vips| vips.iter().all(|vip| vip["holder"] == "ha1"))
+            && ["idle", "idle_udp", "idle_kernel"]
+                .into_iter()
+                .all(is_checked)
+    })?;
+    let client = lab.machine("client")?.namespace();
+    let _open = client.within(|| {
+        for port in [81, 83] {
+            let mut stream = TcpStream::connect((VIP, port))?;
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+            stream.read_exact(&mut [0; 5])?;
+        }
+        UdpSocket::bind("0.0.0.0:0")?.send_to(b"query", (VIP, 82))?;
+        ask(&TcpStream::connect("192.168.56.70:90")?, 1)?;
+        let open = TcpStream::connect("192.168.56.71:90")?;
+        ask(&open, 1).map(|_| open)
+    })?;
+
+    reload_all(lab, &file(&|index| parts[index].1.is_some()), 0)?;
+    // A new daemon inherits the clients of the last minutes.
+    ha1.command().arg("upgrade").succeed()?;
+    let output = reload_all(lab, DEFAULT_CONFIG, 1)?;
+    let error = output
+        .lines()
+        .find(|line| line.starts_with("error: on `ha1`"))
+        .ok_or(output.clone())?;
+    for lost in parts.iter().filter_map(|(_, lost)| *lost) {
+        assert_has(error, lost);
+    }
+    assert_has(&reload(ha1)?.1, "`--force` applies it anyway");
+
+    let without_first = |count| file(&|index| index >= count && parts[index].1.is_some());
+    fs::write(ha1.config(), without_first(1))?;
+    let output = ha1.command().args(["upgrade", "--if-new"]).succeed()?;
+    assert_has(
+        &output,
+        "warning: on `ha1`: the file removes 192.168.56.69:81/tcp",
+    );
+    fs::write(ha1.config(), without_first(2))?;
+    let before = digest(ha1)?;
+    ha1.reload()?;
+    cluster.wait_for("the reload by SIGHUP", || {
+        digest(ha1).is_ok_and(|now| now != before)
+    })?;
+    assert_has(
+        &force(ha1, DEFAULT_CONFIG)?,
+        "warning: on `ha1`: the file removes",
+    );
     Ok(())
 }
 

@@ -26,4 +26,5 @@ pub(crate) mod servers;
 pub(crate) mod session_process;
 pub(crate) mod shop;
 pub(crate) mod sniffer;
+pub(crate) mod ssh;
 pub(crate) mod tls;

@@ -36,7 +36,7 @@ pub(crate) fn change(node: &Node, config: &str) -> Result<String, Box<dyn Error>
     }
 }
 
-/// Replaces the file of `node` by one that causes an outage, and reloads it with `--force`.
+/// Replaces the file of `node` by one that causes an outage or cuts clients off, and reloads it with `--force`.
 pub(crate) fn force(node: &Node, config: &str) -> Result<String, Box<dyn Error>> {
     fs::write(node.config(), config)?;
     host::prepare(node)?;

@@ -37,7 +37,7 @@ pub(crate) fn voters_differ(node: &str, member: &str, is_listed: &bool) -> Wordi
             format!(
                 "`{member}` is not in `[cluster.nodes]` of `{node}`: its vote doesn't count for the majority that a node needs to hold a VIP"
             ),
-            "add the node to `[cluster.nodes]` on all nodes and run `chinthe reload --cluster`; if it doesn't belong to the cluster, stop chinthe on it",
+            "add the node to `[cluster.nodes]` with `chinthe edit`; if it doesn't belong to the cluster, stop chinthe on it",
         )
     }
 }
@@ -191,5 +191,5 @@ pub const APPLY_COMMAND: &str = "chinthe apply /etc/chinthe/chinthe.toml";
 
 /// The command that compares this host's configuration file with that of `host`.
 pub fn diff_command(host: &str) -> String {
-    format!("ssh {host} sudo cat /etc/chinthe/chinthe.toml | diff /etc/chinthe/chinthe.toml -")
+    format!("ssh {host} cat /etc/chinthe/chinthe.toml | diff /etc/chinthe/chinthe.toml -")
 }

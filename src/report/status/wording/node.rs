@@ -139,7 +139,7 @@ pub(crate) fn reload_refused(node: &str, error: &str) -> Wording {
         format!("`{node}` has refused its new configuration and uses the old one: {error}");
     Wording::of_node(
         message,
-        "the refused file is still on disk, so chinthe may fail at its next start; `chinthe doctor` on the node lists its errors. Correct them, then `chinthe reload`",
+        "the refused file is still on disk, so chinthe may fail at its next start; `chinthe doctor` on the node lists its errors. Correct them there with `chinthe edit`",
     )
 }
 

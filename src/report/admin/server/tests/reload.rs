@@ -48,7 +48,8 @@ fn a_reload_over_the_socket_needs_no_token_and_returns_the_changes() {
             None,
             &ReloadScope::Cluster {
                 without: Vec::new(),
-                force: false
+                force: false,
+                is_tried: false,
             }
         )
         .expect("it is reloaded"),
