@@ -217,7 +217,8 @@ ansible_adds_a_node_changes_the_secret_and_closes_old_ports() {
     on ha3 systemctl stop nginx
     "$PACKAGES/1/chinthe" secret >"$CLUSTER/secret"
     # The change of the secret also has to work with fewer forks than nodes.
-    run_playbook --forks 1 --extra-vars "'{chinthe_clients: [192.168.56.0/30], chinthe_rotate_secret: true}'"
+    # The new file removes ports that the client has used.
+    run_playbook --forks 1 --extra-vars "'{chinthe_clients: [192.168.56.0/30], chinthe_rotate_secret: true, chinthe_force: true}'"
     for name in ha1 ha2 ha3; do
         cmp "$CLUSTER/secret" "$WORK/$name/etc/chinthe/secret"
         has_file $name "$CLUSTER/chinthe.toml"

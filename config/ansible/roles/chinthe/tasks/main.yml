@@ -40,7 +40,7 @@
           - chinthe_secret_text | length > 0 or (chinthe_states | length == 0 and ansible_limit is not defined)
           - chinthe_rotate_secret | bool or chinthe_witnesses | rejectattr('has_secret') | list | length == 0
         fail_msg: >-
-          The file `secret` is missing, or the nodes have another secret. Copy theirs: `ssh NODE sudo cat /etc/chinthe/secret >secret`.
+          The file `secret` is missing, or the nodes have another secret. Copy theirs into that file: `sudo cat /etc/chinthe/secret` on a node shows it.
           To give them the one in the file instead, add `--extra-vars chinthe_rotate_secret=true`.
         quiet: true
       run_once: true
