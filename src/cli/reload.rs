@@ -8,7 +8,7 @@ use super::arguments::ChangeArguments;
 use super::output::print;
 use crate::doctor;
 use chinthe_config::{self as config, ErrorReport, Failure};
-use chinthe_node::trial::{Forecast, Tolerance, judge};
+use chinthe_node::trial::{Forecast, Tolerance, judge, removal_warnings};
 use chinthe_report::admin::{self, ReloadScope, Reloaded};
 use chinthe_report::status::{APPLY_COMMAND, Status};
 
@@ -99,11 +99,24 @@ impl FirewallTrial {
 
 pub(super) fn upgrade(node: &ChangeArguments, if_new: bool) -> Result<(), ErrorReport> {
     let (target, token) = admin_target::target_with_token(node)?;
-    print(&summary(&admin::upgrade(
-        &target,
-        token.as_deref(),
-        if_new,
-    )?))
+    // The running daemon may be too old to read the file, so this command compares it.
+    let is_local = node.target.admin.is_none();
+    let removals = is_local
+        .then(|| config::load(&node.target.config).ok())
+        .flatten()
+        .and_then(|(config, _)| {
+            let warnings = removal_warnings(&config, &admin::fetch_baseline(&target).ok()?);
+            Some((config::hex(&config::digest(&config)), warnings))
+        });
+    let mut reloaded = admin::upgrade(&target, token.as_deref(), if_new)?;
+    // The daemon may have read another file. After a mere reload it has the same warning.
+    if let Some((digest, mut warnings)) = removals
+        && digest.starts_with(&reloaded.config)
+    {
+        warnings.retain(|warning| !reloaded.warnings.contains(warning));
+        reloaded.warnings.extend(warnings);
+    }
+    print(&summary(&reloaded))
 }
 
 pub(super) fn left_out_note(node: &str) -> String {

@@ -62,6 +62,16 @@ pub fn check_host(
     Ok(())
 }
 
+/// The part of the trial for an upgrade, which runs no checks: the warning if `config` removes an
+/// address or port in use.
+pub fn removal_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
+    let forecast = Forecast {
+        cutoff: cutoff::find(config, baseline),
+        ..Forecast::default()
+    };
+    judge(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
+}
+
 /// A port that a node needs, after an attempt to bind it.
 pub struct TriedPort<'a> {
     /// What the node needs the port for.

@@ -266,6 +266,16 @@ fn the_removal_of_an_address_or_port_in_use_needs_force(sandbox: Sandbox) -> Out
     cluster.wait_for("the reload by SIGHUP", || {
         digest(ha1).is_ok_and(|now| now != before)
     })?;
+    fs::write(ha1.config(), without_first(3))?;
+    let output = ha1
+        .command()
+        .args(["upgrade", "--config"])
+        .arg(ha1.config())
+        .succeed()?;
+    assert_has(
+        &output,
+        "warning: on `ha1`: the file removes 192.168.56.69:83/tcp",
+    );
     assert_has(
         &force(ha1, DEFAULT_CONFIG)?,
         "warning: on `ha1`: the file removes",
