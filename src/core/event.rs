@@ -90,6 +90,8 @@ pub enum Input {
         /// `None` if the check has succeeded.
         failure: Option<CheckFailure>,
         at: Time,
+        /// How long the check took.
+        duration: Duration,
     },
     /// The result of a `[[check]]` command.
     CommandChecked {
@@ -119,7 +121,17 @@ pub enum Input {
     /// The bulk syncs of kernel-forwarded connections have changed their state. `None` without a
     /// service that the kernel forwards.
     Transfers(Option<Transfers>),
-    /// A client's connection to a backend failed, or takes much longer than usual.
+    /// A client's connect to a backend takes much longer than usual.
+    ConnectOverdue {
+        backend: BackendId,
+        address: SocketAddr,
+    },
+    /// A client has been connected to an address of [`Pool::avoided`](crate::Pool::avoided).
+    ConnectSucceeded {
+        backend: BackendId,
+        address: SocketAddr,
+    },
+    /// A client's connection to a backend was refused, or has reached `timeout.connect`.
     ConnectFailed {
         backend: BackendId,
         address: SocketAddr,
@@ -245,6 +257,8 @@ impl Input {
                 | Self::Gossip { .. }
                 | Self::HealthChecked { .. }
                 | Self::HealthRepeated { .. }
+                | Self::ConnectOverdue { .. }
+                | Self::ConnectSucceeded { .. }
                 | Self::CommandChecked { .. }
                 | Self::FileChecked { .. }
                 | Self::PathChecked { .. }

@@ -152,6 +152,8 @@ impl Values<'_> {
             | Kind::HealthChecked
             | Kind::HealthRepeated
             | Kind::ConnectFailed
+            | Kind::ConnectOverdue
+            | Kind::ConnectSucceeded
             | Kind::Advised => self.input_of_backend(kind, core, now)?,
             Kind::CommandChecked => Input::CommandChecked {
                 check: CHECK,
@@ -298,6 +300,7 @@ impl Values<'_> {
                 address: Some(address),
                 failure,
                 at: now - self.duration()?,
+                duration: self.duration()?,
             },
             InputKind::Advised => Input::Advised {
                 backend,
@@ -305,6 +308,8 @@ impl Values<'_> {
                 advice: self.read()?,
                 failure,
             },
+            InputKind::ConnectOverdue => Input::ConnectOverdue { backend, address },
+            InputKind::ConnectSucceeded => Input::ConnectSucceeded { backend, address },
             _ => Input::ConnectFailed { backend, address },
         })
     }

@@ -31,6 +31,7 @@ const LISTENERS: u16 = 1;
 const OTHER_ADDRESS: u16 = 2;
 const ONLY_MULTICAST_FROM: u16 = 3;
 const DRAINED_BACKENDS: u16 = 4;
+const UNSTEADY_SERVICES: u16 = 10;
 
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
@@ -55,11 +56,13 @@ pub fn encode(message: &Message) -> Vec<u8> {
         other_address,
         only_multicast_from,
         drained_backends,
+        unsteady_services,
     } = &advertisement.extension;
     add_extension(&mut bytes, LISTENERS, listeners);
     add_extension(&mut bytes, OTHER_ADDRESS, other_address);
     add_extension(&mut bytes, ONLY_MULTICAST_FROM, only_multicast_from);
     add_extension(&mut bytes, DRAINED_BACKENDS, drained_backends);
+    add_extension(&mut bytes, UNSTEADY_SERVICES, unsteady_services);
     bytes
 }
 
@@ -87,6 +90,7 @@ fn read_extensions(mut bytes: &[u8]) -> Result<Extension, Reject> {
             OTHER_ADDRESS => extension.other_address = read(value),
             ONLY_MULTICAST_FROM => extension.only_multicast_from = read(value),
             DRAINED_BACKENDS => extension.drained_backends = read(value),
+            UNSTEADY_SERVICES => extension.unsteady_services = read(value),
             _unknown => {}
         }
         bytes = rest;
@@ -509,6 +513,7 @@ mod tests {
                     other_address: Some([192, 0, 2, 1].into()),
                     only_multicast_from: vec![MemberId(9)],
                     drained_backends: 300,
+                    ..Extension::default()
                 },
                 ..advertisement()
             }),
@@ -527,6 +532,14 @@ mod tests {
         let mut advertisement = advertisement();
         advertisement.vips[0].starting = true;
         advertisement.vips[0].failed_checks = 127;
+        let message = Message::Advertisement(advertisement);
+        assert_eq!(decode(&encode(&message)), Ok(message));
+    }
+
+    #[test]
+    fn a_node_can_advertise_what_the_policy_has_learned_since_version_0_6_0() {
+        let mut advertisement = advertisement();
+        advertisement.extension.unsteady_services = vec![IndicatorId(70_000)];
         let message = Message::Advertisement(advertisement);
         assert_eq!(decode(&encode(&message)), Ok(message));
     }

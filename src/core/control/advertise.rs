@@ -239,6 +239,7 @@ impl Advertiser {
                 listeners: listeners(node, vips),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
+                unsteady_services: node.results.unsteady_services(),
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
             },
         }

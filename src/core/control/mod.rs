@@ -333,6 +333,8 @@ impl Core {
             | Input::HealthRepeated { .. }
             | Input::Advised { .. }
             | Input::ConnectFailed { .. }
+            | Input::ConnectOverdue { .. }
+            | Input::ConnectSucceeded { .. }
             | Input::HealthViews { .. }
             | Input::Listening { .. }
             | Input::CommandChecked { .. }
@@ -392,11 +394,12 @@ impl Core {
                 address,
                 failure,
                 at,
+                duration,
             } => {
                 let run = CheckRun {
                     address,
                     failure: failure.as_ref(),
-                    time: at..now,
+                    time: at..now.min(at + duration),
                     is_extra: false,
                 };
                 node.services.record_health_check(backend, &run, effects);
@@ -412,6 +415,14 @@ impl Core {
             }
             Input::ConnectFailed { backend, address } => {
                 node.services.eject(backend, address, now, effects);
+            }
+            Input::ConnectOverdue { backend, address } => {
+                node.services
+                    .record_overdue_connect(backend, address, effects);
+            }
+            Input::ConnectSucceeded { backend, address } => {
+                node.services
+                    .record_connection(backend, address, now, effects);
             }
             Input::HealthViews {
                 member,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Cause, IndicatorReport, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters,
+    Cause, IndicatorId, IndicatorReport, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters,
 };
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
@@ -152,6 +152,9 @@ pub struct Extension {
     pub only_multicast_from: Vec<MemberId>,
     /// A hash of the backends that operators have taken out of use, as far as the sender has learned.
     pub drained_backends: u64,
+    /// The services among [`Advertisement::indicators`] that pass on the sender, although a check of
+    /// their backends has failed or been late there in the last five minutes.
+    pub unsteady_services: Vec<IndicatorId>,
 }
 
 /// A node's TCP ports in an unusual state. The entry of an unspecified address applies to all addresses

@@ -60,6 +60,9 @@ pub enum Reason {
     NotFirst,
     /// The holder and the node have not exchanged their latest state yet.
     Pending,
+    /// The holder has lost the backends of a service. The node reaches them, but has had failed or late
+    /// checks of them, so the difference has to last for a minute.
+    Unsteady,
 }
 
 impl Reason {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use self::readiness::Readiness;
-pub(crate) use self::results::{IndicatorResults, Sample, Streak};
+pub(crate) use self::results::{IndicatorResults, REPETITION_TIME, Sample, Streak};
 
 use self::readiness::ReadinessFacts;
 use self::transfers::TransferWait;
@@ -237,7 +237,7 @@ impl NodeState {
         timeouts
             .chain([self.fence_closes_at, self.other_version_until])
             .chain(self.votes_from())
-            .chain(self.results.settling_times())
+            .chain(self.results.deadlines())
             .chain(self.rebalances_from())
             .filter(|at| time < *at)
             .min()

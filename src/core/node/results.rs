@@ -16,6 +16,12 @@ const MAX_REPORTS: usize = 1024;
 /// More than an advertisement usually needs to arrive.
 const MESSAGE_DELAY: Duration = Duration::from_millis(20);
 
+/// When a service fails on one node and passes on a steady one, both repeat their checks for this
+/// long. The first failures of a backend that refuses at random then rarely look like a difference.
+pub(crate) const REPETITION_TIME: Duration = Duration::from_millis(40);
+/// The time between two of these checks.
+const REPETITION_DISTANCE: Duration = Duration::from_millis(20);
+
 /// The time in which all runs of an indicator on one node have had the same result.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Streak {
@@ -24,6 +30,9 @@ pub(crate) struct Streak {
     pub(crate) since: Time,
     /// When the latest run began. `None` unless it confirms the result.
     pub(crate) confirmed_at: Option<Time>,
+    /// The indicator is a service that passes, but the node has had a failed or late check of its
+    /// backends in the last five minutes.
+    pub(crate) is_unsteady: bool,
 }
 
 impl Streak {
@@ -40,6 +49,11 @@ impl Streak {
             },
             since: time(report.age),
             confirmed_at: report.run_age.map(time),
+            is_unsteady: member
+                .advertisement()
+                .extension
+                .unsteady_services
+                .contains(&id),
         })
     }
 
@@ -47,6 +61,10 @@ impl Streak {
     /// other one got its result. A difference is then no shared fault that one has noticed first.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.confirmed_at >= Some(other.since) && other.confirmed_at >= Some(self.since)
+    }
+
+    pub(crate) fn passes(self) -> bool {
+        self.result.verdict == Verdict::Up
     }
 
     pub(crate) fn fails(self) -> bool {
@@ -109,6 +127,10 @@ struct Entry {
     since: Time,
     /// When this node last ordered a run.
     requested_at: Time,
+    /// When this node repeats that run.
+    repeats_at: Option<Time>,
+    /// See [`Streak::is_unsteady`]. It is kept up to date only while the result is advertised.
+    is_unsteady: bool,
 }
 
 impl Entry {
@@ -157,6 +179,8 @@ impl IndicatorResults {
                 sample: Sample::continuous(indicator, None, Duration::ZERO),
                 since: now,
                 requested_at: Time::ZERO,
+                repeats_at: None,
+                is_unsteady: false,
             });
             self.entries.insert(indicator.id(), entry);
         }
@@ -197,7 +221,9 @@ impl IndicatorResults {
         if std::mem::take(&mut self.has_changed) || has_news {
             self.select_advertised(members, now);
         }
+        self.update_steadiness(services, now);
         self.request_runs(services, members, now, effects);
+        self.repeat_runs(services, members, now, effects);
         let is_answered = |entry: &Entry| entry.sample.confirmed_at >= Some(entry.requested_at);
         let reports = self.reports(now).map(|report| report.without_ages());
         let summary = reports.zip(self.advertised_entries().map(is_answered));
@@ -249,6 +275,62 @@ impl IndicatorResults {
         }
     }
 
+    fn update_steadiness(&mut self, services: &Services, now: Time) {
+        for id in &self.advertised {
+            if let Some(entry) = self.entries.get_mut(id)
+                && let Indicator::Service(service) = entry.sample.indicator
+                && let Some(service) = services.get(service)
+            {
+                entry.is_unsteady = !service.is_steady(now);
+            }
+        }
+    }
+
+    /// Checks the backends of a service again and again during the [`REPETITION_TIME`] of a new
+    /// difference.
+    fn repeat_runs(
+        &mut self,
+        services: &Services,
+        members: &Members,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        for &id in &self.advertised {
+            let own = self.get(id, now);
+            let Some(entry) = self.entries.get_mut(&id) else {
+                continue;
+            };
+            let Indicator::Service(service) = entry.sample.indicator else {
+                continue;
+            };
+            entry.repeats_at = None;
+            let last_run = own.confirmed_at.unwrap_or_default().max(entry.requested_at);
+            let others = members.responsive(now);
+            let mut streaks = others.filter_map(|(_, member)| Streak::of(member, id));
+            let needs_repetition = |theirs: Streak| {
+                let differs = own.fails() && theirs.passes() || own.passes() && theirs.fails();
+                differs
+                    && !own.is_unsteady
+                    && !theirs.is_unsteady
+                    && last_run < own.since.max(theirs.since) + REPETITION_TIME
+            };
+            if !streaks.any(needs_repetition) {
+                continue;
+            }
+            if now >= entry.requested_at + REPETITION_DISTANCE {
+                entry.requested_at = now;
+                services.check_now(|id| id == service, effects);
+            }
+            entry.repeats_at = Some(entry.requested_at + REPETITION_DISTANCE);
+        }
+    }
+
+    /// See [`Extension::unsteady_services`](crate::Extension::unsteady_services).
+    pub(crate) fn unsteady_services(&self) -> Vec<IndicatorId> {
+        let unsteady = self.advertised_entries().filter(|entry| entry.is_unsteady);
+        unsteady.map(|entry| entry.sample.indicator.id()).collect()
+    }
+
     fn advertised_entries(&self) -> impl Iterator<Item = &Entry> {
         self.advertised.iter().map(|id| &self.entries[id])
     }
@@ -268,6 +350,7 @@ impl IndicatorResults {
             result: entry.sample.result,
             since: entry.since,
             confirmed_at: entry.sample.confirmed_at.min(latest_possible),
+            is_unsteady: entry.is_unsteady,
         }
     }
 
@@ -294,8 +377,11 @@ impl IndicatorResults {
         })
     }
 
-    /// When each advertised result counts as confirmed at the earliest.
-    pub(super) fn settling_times(&self) -> impl Iterator<Item = Time> {
-        self.advertised_entries().map(Entry::settles_at)
+    /// When each advertised result counts as confirmed at the earliest, and when its run is repeated.
+    pub(super) fn deadlines(&self) -> impl Iterator<Item = Time> {
+        let repetitions = self.advertised_entries().filter_map(|one| one.repeats_at);
+        self.advertised_entries()
+            .map(Entry::settles_at)
+            .chain(repetitions)
     }
 }

@@ -291,7 +291,7 @@ impl Candidate {
             {
                 found.may_have_more_faults = true;
             }
-            if comparison.awaits_proof {
+            if comparison.awaits_proof() {
                 found.awaits_proof = true;
             }
             found.indicators.extend(comparison.proven_faults);

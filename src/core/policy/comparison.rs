@@ -3,12 +3,17 @@
 //! A failure of this node counts only with a proof that the other one doesn't share it. A failure
 //! of the other node counts at once. So a doubt never moves a VIP.
 
+use std::time::Duration;
+
 use super::faults::VipIndicators;
 use super::priority::contribution;
 use crate::members::Member;
 use crate::model::{Indicator, Verdict, VipSettings};
-use crate::node::{Context, Streak};
+use crate::node::{Context, REPETITION_TIME, Streak};
 use crate::services::CheckResult;
+
+/// How long a service has to fail on this node and pass on an unsteady one.
+const LASTING_DIFFERENCE: Duration = Duration::from_secs(60);
 
 /// What speaks against one of the two nodes, and not against the other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -29,7 +34,9 @@ pub(super) struct Comparison {
     /// The points that this node's priority lacks for differences without a proof.
     pub(super) unproven_points: i32,
     /// A run that is due will prove a difference, or end it.
-    pub(super) awaits_proof: bool,
+    pub(super) awaits_run: bool,
+    /// A difference counts only when it has lasted for a minute.
+    pub(super) awaits_minute: bool,
 }
 
 /// Whether a failure of this node counts against it in the comparison with another node.
@@ -38,7 +45,9 @@ enum Proof {
     /// Both nodes have confirmed their different results.
     Complete,
     /// A run that is due will prove the difference, or end it.
-    Awaited,
+    AwaitsRun,
+    /// The other node is unsteady, and the difference hasn't lasted for a minute yet.
+    AwaitsMinute,
     /// The other node has no result to compare with.
     Impossible,
 }
@@ -51,19 +60,34 @@ impl Proof {
             // The member reports its result when it has received this node's failure. But another
             // file may not have this indicator.
             if node.has_same_file(member) {
-                return Self::Awaited;
+                return Self::AwaitsRun;
             }
             return Self::Impossible;
         };
-        // The drain of the last backend reaches the nodes at different times.
-        let has_other_drains =
-            matches!(indicator, Indicator::Service(_)) && node.has_other_drains_than(member);
-        if !has_other_drains && node.results.get(indicator.id(), now).overlaps(theirs) {
+        let own = node.results.get(indicator.id(), now);
+        if theirs.result.verdict == Verdict::Unknown {
+            return Self::Impossible;
+        }
+        if matches!(indicator, Indicator::Service(_)) {
+            if node.has_other_drains_than(member) {
+                // The drain of the last backend reaches the nodes at different times.
+                return Self::AwaitsRun;
+            }
+            let differs_since = own.since.max(theirs.since);
+            if theirs.is_unsteady && now < differs_since + LASTING_DIFFERENCE {
+                // The backends may fail at random for both nodes. So only a difference that lasts for
+                // a minute counts.
+                return Self::AwaitsMinute;
+            }
+            if theirs.passes() && theirs.confirmed_at < Some(differs_since + REPETITION_TIME) {
+                // Such a fault may have begun just now, and one check can pass by luck.
+                return Self::AwaitsRun;
+            }
+        }
+        if own.overlaps(theirs) {
             Self::Complete
-        } else if theirs.result.verdict == Verdict::Unknown {
-            Self::Impossible
         } else {
-            Self::Awaited
+            Self::AwaitsRun
         }
     }
 }
@@ -101,10 +125,10 @@ impl Comparison {
             }
             if fails_here && !other_fails {
                 self.own.faults = self.own.faults.saturating_add(1);
-                match Proof::of(indicator, member, context) {
-                    Proof::Complete => self.proven_faults.push(indicator),
-                    Proof::Awaited => self.awaits_proof = true,
-                    Proof::Impossible => {}
+                let proof = Proof::of(indicator, member, context);
+                self.record_wait(proof);
+                if proof == Proof::Complete {
+                    self.proven_faults.push(indicator);
                 }
             }
         }
@@ -137,15 +161,26 @@ impl Comparison {
                 continue;
             }
             let proof = Proof::of(indicator, member, context);
-            if proof == Proof::Awaited {
-                self.awaits_proof = true;
-            }
+            self.record_wait(proof);
             if proof != Proof::Complete {
                 self.unproven_points += their_points.points() - own_points.points();
             } else if weight.is_failure(own) {
                 self.proven_checks.push(indicator);
             }
         }
+    }
+
+    fn record_wait(&mut self, proof: Proof) {
+        match proof {
+            Proof::AwaitsRun => self.awaits_run = true,
+            Proof::AwaitsMinute => self.awaits_minute = true,
+            Proof::Complete | Proof::Impossible => {}
+        }
+    }
+
+    /// Whether a failure of this node has no proof yet, but may get one.
+    pub(super) fn awaits_proof(&self) -> bool {
+        self.awaits_run || self.awaits_minute
     }
 
     /// An indicator that is proven to fail only on this node. Faults come before tracked checks.

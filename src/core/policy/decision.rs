@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::candidate::Candidate;
-use super::comparison::Failures;
+use super::comparison::{Comparison, Failures};
 use super::standings::Lead;
 use crate::election::Rank;
 use crate::members::Advertising;
@@ -117,7 +117,7 @@ impl<'a> Choice<'a> {
         // would move twice.
         let proven_at = self.own.standings.get(&next.id)?.since;
         if now < proven_at + node.timing.hang_timeout
-            && let Some(awaited) = self.best(|other| self.awaits_proof(other))
+            && let Some(awaited) = self.best(|other| self.compare(other).awaits_run)
             && Rank::of(&awaited) > Rank::of(&next)
         {
             return Some(self.refuse(&next, Reason::BetterNodeExpected));
@@ -194,7 +194,7 @@ impl<'a> Choice<'a> {
         if self.why_no_takeover(other).is_some() {
             return false;
         }
-        if own.compare(other.member, self.context).theirs != Failures::default() {
+        if self.compare(other).theirs != Failures::default() {
             // The node has a fault or a failed tracked check that the holder doesn't have.
             return false;
         }
@@ -272,7 +272,13 @@ impl<'a> Choice<'a> {
             // The proof would move nothing.
             return Decision::Keep(None);
         }
-        let reason = self.why_not_ready(&waiting).unwrap_or(Reason::AwaitsProof);
+        let reason = if let Some(reason) = self.why_not_ready(&waiting) {
+            reason
+        } else if self.compare(&waiting).awaits_minute {
+            Reason::Unsteady
+        } else {
+            Reason::AwaitsProof
+        };
         self.refuse(&waiting, reason)
     }
 }
@@ -305,9 +311,14 @@ impl<'a> Choice<'a> {
         }))
     }
 
-    /// Whether a failure of this holder is about to be proven or refuted by a candidate.
+    /// The indicators in which this holder and a candidate differ.
+    fn compare(&self, other: &Advertising<'_>) -> Comparison {
+        self.own.compare(other.member, self.context)
+    }
+
+    /// Whether a failure of this holder is still to be proven or refuted by a candidate.
     fn awaits_proof(&self, other: &Advertising<'_>) -> bool {
-        self.own.compare(other.member, self.context).awaits_proof
+        self.compare(other).awaits_proof()
     }
 
     /// Why a candidate isn't ready to replace a failing holder. A successor has to be ready: it receives

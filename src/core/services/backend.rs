@@ -157,17 +157,13 @@ impl Backend {
     }
 
     /// Whether [`record_check`](Self::record_check) would change nothing.
-    pub(super) fn is_unchanged_by(
-        &self,
-        address: Option<SocketAddr>,
-        failure: Option<&CheckFailure>,
-    ) -> bool {
+    pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>) -> bool {
         let mut checked = self
             .endpoints
             .iter()
-            .filter(|endpoint| endpoint.address() == address);
+            .filter(|endpoint| endpoint.address() == run.address);
         self.next_endpoints.is_empty()
-            && checked.all(|endpoint| endpoint.is_unchanged_by(failure, &self.settings))
+            && checked.all(|endpoint| endpoint.is_unchanged_by(run, &self.settings))
     }
 
     /// Records what the agent of an endpoint says. Returns the verdicts before and after if the
@@ -208,6 +204,7 @@ impl Backend {
                         one.address(),
                         one.verdict(),
                         is_used,
+                        one.is_avoided(),
                         one.priority,
                         one.share,
                         one.advice,
@@ -244,6 +241,38 @@ impl Backend {
             .filter(|has_changed| *has_changed)
             .count()
             > 0
+    }
+
+    /// Prefers other endpoints after a client's connect to this address has been overdue. Returns
+    /// `false` if that changes nothing.
+    pub(super) fn record_overdue_connect(&mut self, address: SocketAddr) -> bool {
+        if self.admin == AdminState::Maint {
+            return false;
+        }
+        let mut has_changed = false;
+        for endpoint in self.endpoints_at(Some(address)) {
+            has_changed |= !endpoint.is_avoided();
+            endpoint.is_overdue = true;
+        }
+        has_changed
+    }
+
+    /// Records that a client has been connected to an address. Returns `false` if the address wasn't
+    /// ejected or overdue.
+    pub(super) fn record_connection(&mut self, address: SocketAddr, now: Time) -> bool {
+        let mut has_changed = false;
+        for endpoint in self.endpoints_at(Some(address)) {
+            has_changed |= endpoint.is_avoided();
+            endpoint.record_connection(now);
+        }
+        has_changed
+    }
+
+    /// Whether this node reaches the backend, and has had no failed or late check of the addresses that
+    /// it reaches for five minutes, or since its start.
+    pub(crate) fn is_steady(&self, now: Time) -> bool {
+        let mut reached = self.endpoints.iter().filter(|one| one.is_reached());
+        self.is_reached() && reached.all(|endpoint| endpoint.steadiness.is_steady(now))
     }
 
     /// Applies the operator overrides. Returns `None` if they are the same as before.
@@ -429,7 +458,7 @@ impl Backend {
     }
 
     /// The addresses that get new connections only if no other backend of the service can take
-    /// them: first those with a worse SRV priority, then those that are up but ejected.
+    /// them: first those with a worse SRV priority, then those that are up but ejected or overdue.
     pub(super) fn last_resorts(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
@@ -441,7 +470,7 @@ impl Backend {
             .filter(is_up)
             .filter(|endpoint| !self.is_preferred(endpoint))
             .collect();
-        endpoints.sort_by_key(|endpoint| (!endpoint.is_reached(), endpoint.priority));
+        endpoints.sort_by_key(|endpoint| (endpoint.is_avoided(), endpoint.priority));
         endpoints
             .into_iter()
             .filter_map(Endpoint::address)
@@ -449,9 +478,10 @@ impl Backend {
     }
 
     fn is_preferred(&self, endpoint: &Endpoint) -> bool {
-        let used = self.endpoints.iter().filter(|endpoint| endpoint.is_used());
+        let is_prompt = |endpoint: &Endpoint| endpoint.is_used() && !endpoint.is_overdue;
+        let used = self.endpoints.iter().filter(|endpoint| is_prompt(endpoint));
         let best = used.map(|endpoint| endpoint.priority).min();
-        self.is_usable() && endpoint.is_used() && Some(endpoint.priority) == best
+        self.is_usable() && is_prompt(endpoint) && Some(endpoint.priority) == best
     }
 
     /// The state that operators have set.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::Health;
+use super::steadiness::Steadiness;
 use crate::model::{
     Advice, BackendAddress, BackendSettings, CheckFailure, ResolvedAddress, Time, Verdict,
 };
@@ -21,6 +22,12 @@ pub(crate) struct CheckRun<'a> {
     pub(crate) time: Range<Time>,
     /// The check ran between two regular ones, so a failure doesn't count for `fall`.
     pub(crate) is_extra: bool,
+}
+
+impl CheckRun<'_> {
+    pub(super) fn duration(&self) -> Duration {
+        self.time.end.since(self.time.start)
+    }
 }
 
 #[cfg(test)]
@@ -46,9 +53,15 @@ pub struct Endpoint {
     pub(super) share: u16,
     health: Health,
     pub(super) advice: Advice,
-    /// A client's connection has failed since the last successful health check, so other endpoints
-    /// are preferred.
+    /// A client's connection has failed since the last successful health check or connection. Other
+    /// endpoints are preferred, and this one doesn't count as reached.
     ejected: bool,
+    /// A client's connect has been overdue since the last successful health check or connection. Other
+    /// endpoints are preferred, but that is no failure.
+    pub(super) is_overdue: bool,
+    /// When a client has last been connected although the endpoint was ejected or overdue.
+    connected_at: Time,
+    pub(super) steadiness: Steadiness,
     /// The health checks have counted the endpoint as up before their latest result.
     was_up: bool,
     /// The last health check failed.
@@ -84,6 +97,9 @@ impl Default for Endpoint {
             health: Health::default(),
             advice: Advice::default(),
             ejected: false,
+            is_overdue: false,
+            connected_at: Time::ZERO,
+            steadiness: Steadiness::default(),
             was_up: false,
             last_check_failed: false,
             failure: None,
@@ -143,12 +159,20 @@ impl Endpoint {
             self.equal_results = 0;
         }
         self.last_check_failed = !success;
+        self.steadiness.record(run);
+        let has_no_reply = run.failure.is_some_and(|failure| !failure.is_reply());
+        if self.is_overdue && has_no_reply && self.connected_at <= run.time.start {
+            // The client's connect was more than late: the check has failed, too, and no other client
+            // has been connected meanwhile.
+            self.ejected = true;
+        }
         if !counts {
             return;
         }
         self.equal_results = self.equal_results.saturating_add(1);
         if success {
             self.ejected = false;
+            self.is_overdue = false;
         }
         if !self.health.record(success) {
             return;
@@ -175,20 +199,14 @@ impl Endpoint {
         }
     }
 
-    /// Whether another health check with this result would change nothing, so that it needn't be
-    /// recorded.
-    pub(super) fn is_unchanged_by(
-        &self,
-        failure: Option<&CheckFailure>,
-        settings: &BackendSettings,
-    ) -> bool {
-        let success = failure.is_none();
-        let is_confirmed = self.last_check_failed != success && self.is_confirmed(settings);
-        is_confirmed
+    /// Whether a health check has passed and would change nothing, so that it needn't be recorded.
+    pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>, settings: &BackendSettings) -> bool {
+        self.steadiness.is_usual(run)
+            && !self.last_check_failed
+            && self.is_confirmed(settings)
             && self.checked_in_round
-            && !(success && self.ejected)
-            && self.health.is_steady(success)
-            && (success || failure == self.failure.as_deref())
+            && !self.is_avoided()
+            && self.health.is_up_without_failure()
     }
 
     /// Continues a slow start. Returns whether the share has changed.
@@ -212,6 +230,18 @@ impl Endpoint {
         !std::mem::replace(&mut self.ejected, true)
     }
 
+    /// Records that a client has been connected. Real clients outweigh an earlier failure.
+    pub(super) fn record_connection(&mut self, now: Time) {
+        self.ejected = false;
+        self.is_overdue = false;
+        self.connected_at = now;
+    }
+
+    /// Whether other endpoints are preferred, because a client's connect has failed or been overdue.
+    pub(super) fn is_avoided(&self) -> bool {
+        self.ejected || self.is_overdue
+    }
+
     pub(super) fn set_thresholds(&mut self, rise: u32, fall: u32) {
         self.health.set_thresholds(rise, fall);
     }
@@ -221,6 +251,7 @@ impl Endpoint {
         self.was_up = self.has_been_up();
         self.health.reset();
         self.ejected = false;
+        self.is_overdue = false;
         self.set_cold();
     }
 

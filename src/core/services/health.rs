@@ -75,15 +75,9 @@ impl Health {
         self.verdict() != before
     }
 
-    /// Whether another result of this kind would change neither the verdict nor the count of
-    /// results in a row.
-    pub(super) fn is_steady(&self, success: bool) -> bool {
-        self.state
-            == if success {
-                State::Up { failures: 0 }
-            } else {
-                State::Down { successes: 0 }
-            }
+    /// Whether the verdict is `Up`, and no failure counts towards `fall`.
+    pub(super) fn is_up_without_failure(&self) -> bool {
+        self.state == State::Up { failures: 0 }
     }
 
     /// Changes `rise` and `fall`. The verdict and the current run of results stay.

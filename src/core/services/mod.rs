@@ -10,6 +10,7 @@ mod endpoint;
 mod health;
 mod pool;
 mod set;
+mod steadiness;
 mod tally;
 
 pub use self::backend::Backend;
@@ -19,7 +20,7 @@ pub use self::health::{CheckResult, Health};
 pub use self::pool::{EndpointId, EndpointState, Pool, PoolTarget, Pools};
 pub(crate) use self::set::Services;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,9 +31,6 @@ use crate::model::{
     AdminState, BackendId, MemberId, ServiceId, ServiceSettings, Time, Verdict, VerdictChange,
 };
 
-/// When failed client connections have ejected the last backend of a service, this node checks all
-/// its backends at once. If all fail, or none answers within this time, they count as lost.
-const RECHECK_TIME: Duration = Duration::from_millis(20);
 /// How long a node can need to receive another one's result, packet loss included.
 const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);
 
@@ -55,10 +53,6 @@ pub struct Service {
     backends: Arc<Vec<Backend>>,
     #[serde(skip)]
     tally: Tally,
-    /// When failed client connections have ejected the last usable backend, the backends are
-    /// checked at once. These are the ones whose results are still missing.
-    #[serde(skip)]
-    awaited_checks: BTreeSet<BackendId>,
     #[serde(skip)]
     check_interval: Duration,
     #[serde(skip)]
@@ -252,16 +246,22 @@ impl Service {
     }
 
     /// How long a change of [`is_healthy`](Self::is_healthy) has to last before it can be compared
-    /// with other nodes. They can repeat a health check at once, but not a client's connection or the
-    /// report of an agent.
+    /// with other nodes. They can repeat a health check at once, but not the report
+    /// of an agent.
     pub(crate) fn settling_time(&self) -> Duration {
         if self.is_changed_by_agent {
             self.time_to_notice()
-        } else if self.awaited_checks.is_empty() {
-            Duration::ZERO
         } else {
-            RECHECK_TIME
+            Duration::ZERO
         }
+    }
+
+    /// Whether this node is *steady* for the service: it has had no failed or late check of the usable
+    /// backends for five minutes, or since its start. A backend that is down doesn't count, so that one
+    /// dead server delays no escape.
+    pub(crate) fn is_steady(&self, now: Time) -> bool {
+        let mut usable = self.backends.iter().filter(|backend| backend.is_usable());
+        usable.all(|backend| backend.is_steady(now))
     }
 
     /// Records the result of a health check of one address of the backend at `position`. Returns
@@ -275,10 +275,8 @@ impl Service {
         let CheckRun {
             address, failure, ..
         } = *run;
-        self.awaited_checks.remove(&self.backends[position].id());
         let mut change = None;
-        let is_usual = failure.is_none() && self.tally.usable > 0;
-        if !is_usual || !self.backends[position].is_unchanged_by(address, failure) {
+        if self.tally.usable == 0 || !self.backends[position].is_unchanged_by(run) {
             change = self.change_backend(position, |backend| {
                 backend.record_attempt(address, failure.is_some(), run.time.start);
                 backend.record_check(run, me)

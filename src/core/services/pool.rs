@@ -32,6 +32,9 @@ pub struct Pool {
     /// Backends whose health checks succeed although clients' connections to them failed. They are
     /// used in this order, without weights, while no target can take a connection.
     pub fallback: Vec<PoolTarget>,
+    /// The addresses to which a client's connect has failed or been overdue. The proxy reports each
+    /// successful connect to one of them.
+    pub avoided: BTreeSet<EndpointId>,
     /// A backend hasn't been checked yet. Clients without another backend wait for its first
     /// result.
     pub has_unchecked: bool,
@@ -291,6 +294,7 @@ impl Service {
         let leaves_ejected =
             settings.is_udp && !balance.waits_for_verdict() && !chosen.targets.is_empty();
         let mut endpoints = BTreeMap::new();
+        let mut avoided = BTreeSet::new();
         for backend in backends() {
             for endpoint in backend.endpoints() {
                 let is_lost = backend.admin() == AdminState::Maint
@@ -305,12 +309,16 @@ impl Service {
                     .address()
                     .map(|address| EndpointId::new(address, backend.id()));
                 endpoints.extend(id.zip(Some(state)));
+                if endpoint.is_avoided() {
+                    avoided.extend(id);
+                }
             }
         }
         Pool {
             balance,
             verdict_time: self.verdict_time(&chosen),
             endpoints,
+            avoided,
             is_down: ready.peek().is_some()
                 && ready.all(|backend| backend.verdict() == Verdict::Down),
             closes_lost: settings.closes_when_backend_down,

@@ -189,7 +189,8 @@ impl Services {
     ) {
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
             self.change_backend(id, |backend| {
-                // Other nodes can only repeat the health check. If that doesn't use the clients' port,
+                // A client's failed connection counts as a run only if the health check uses the clients'
+                // port. Other nodes can only repeat the health check, and otherwise
                 // its success there doesn't show that the fault is this node's.
                 if !backend.settings().has_indirect_check {
                     backend.record_attempt(Some(address), true, now);
@@ -199,7 +200,7 @@ impl Services {
             let mut checked = BTreeSet::from([id]);
             let service = self
                 .list
-                .iter_mut()
+                .iter()
                 .find(|service| service.backend(id).is_some());
             if let Some(lost) = service.filter(|service| service.is_healthy() == Some(false)) {
                 checked.extend(
@@ -208,10 +209,44 @@ impl Services {
                         .filter(|one| one.verdict() == Verdict::Up)
                         .map(Backend::id),
                 );
-                lost.awaited_checks.clone_from(&checked);
             }
             effects.check_backends(checked);
         }
+    }
+
+    /// Prefers other addresses after a client's connect to one has been overdue, and orders a health
+    /// check of it at once. Late is not failed: the service is as healthy as before.
+    pub(crate) fn record_overdue_connect(
+        &mut self,
+        id: BackendId,
+        address: SocketAddr,
+        effects: &mut Effects,
+    ) {
+        if self.change_backend(id, |backend| backend.record_overdue_connect(address)) == Some(true)
+        {
+            effects.push(Output::PoolsChanged);
+            effects.check_backends([id]);
+        }
+    }
+
+    /// Uses an ejected or overdue address again, because a client has been connected to it. So a
+    /// service has no fault on a node that keeps connecting clients.
+    pub(crate) fn record_connection(
+        &mut self,
+        id: BackendId,
+        address: SocketAddr,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        let Some(&(service, position)) = self.positions.backends.get(&id) else {
+            return;
+        };
+        let service = &mut self.list[service];
+        let tally = service.tally;
+        if service.change_backend(position, |backend| backend.record_connection(address, now)) {
+            effects.push(Output::PoolsChanged);
+        }
+        effects.wakes_all_vips |= service.tally != tally;
     }
 
     /// Records another member's verdicts on a service's backends. A backend is checked at once if

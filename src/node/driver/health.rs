@@ -191,6 +191,7 @@ pub(super) fn read_health_check(
             address,
             failure,
             at: clock::now() - age,
+            duration: *result.outcome.as_ref().unwrap_or(&age),
         }
     } else {
         Input::HealthChecked {
@@ -323,9 +324,8 @@ pub(super) fn report_check(
     }
 }
 
-/// Turns a failed or overdue connect of the proxy into an input for the core, which ejects the
-/// backend until its next health check succeeds.
-pub(super) fn read_connect_failure(report: ProxyReport) -> Option<Input> {
+/// Turns the proxy's report about a connect into an input for the core.
+pub(super) fn read_connect(report: ProxyReport) -> Option<Input> {
     match report {
         // A missing route or local port is a fault of this node, so the backend is not ejected. If
         // the fault lasts, the health checks fail too.
@@ -335,9 +335,12 @@ pub(super) fn read_connect_failure(report: ProxyReport) -> Option<Input> {
         } => None,
         ProxyReport::ConnectFailed {
             backend, address, ..
+        } => Some(Input::ConnectFailed { backend, address }),
+        ProxyReport::ConnectOverdue { backend, address } => {
+            Some(Input::ConnectOverdue { backend, address })
         }
-        | ProxyReport::ConnectOverdue { backend, address } => {
-            Some(Input::ConnectFailed { backend, address })
+        ProxyReport::ConnectSucceeded { backend, address } => {
+            Some(Input::ConnectSucceeded { backend, address })
         }
         _ => None,
     }

@@ -475,7 +475,7 @@ impl Driver {
                 Notification::Proxy(report) => {
                     self.health.record_closed_port(report, &self.node.config);
                     self.report.handle_proxy_report(report, &self.core);
-                    self.handle_all(Vec::from_iter(health::read_connect_failure(report)));
+                    self.handle_all(Vec::from_iter(health::read_connect(report)));
                 }
                 Notification::Gossip(news) => {
                     match self

@@ -429,9 +429,8 @@ impl Reporter {
             } => {
                 self.report_connect_failure(backend, reason.as_str(), core);
             }
-            ProxyReport::ConnectOverdue { backend, .. } => {
-                self.report_connect_failure(backend, "overdue", core);
-            }
+            // A late connect is no failure. The proxy's counters show how often it happens.
+            ProxyReport::ConnectOverdue { .. } | ProxyReport::ConnectSucceeded { .. } => {}
             ProxyReport::NoBackend { service } => {
                 // Record the incident only if a backend passes its health checks. Otherwise the
                 // failing checks are already reported as the problem.
@@ -501,7 +500,7 @@ impl Reporter {
             service = service.name(),
             backend = backend.name(),
             reason,
-            "a connection to the backend has failed or is late; the client is retried if it has attempts left"
+            "a connection to the backend has failed; the client is retried if it has attempts left"
         );
         // Ignore connections that began before the backend went into maintenance.
         if backend.admin() == AdminState::Maint {

@@ -301,6 +301,12 @@ impl PoolTable {
         }
     }
 
+    /// Whether the core has to learn of each successful connect to this target.
+    pub(crate) fn is_avoided(&self, service: ServiceIndex, target: &PoolTarget) -> bool {
+        let service = self.services.get(service.position());
+        service.is_some_and(|service| service.pool.avoided.contains(&target.endpoint()))
+    }
+
     /// Whether the service gives new clients other targets, and no longer this one.
     pub(crate) fn has_replaced(&self, service: ServiceIndex, target: &PoolTarget) -> bool {
         self.has_targets(service) && self.target(service, target.endpoint()).is_none()

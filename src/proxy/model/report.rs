@@ -28,6 +28,13 @@ pub enum ProxyReport {
         /// The address of the backend that is slow.
         address: SocketAddr,
     },
+    /// A connect to an address of [`Pool::avoided`](chinthe_core::Pool::avoided) has succeeded.
+    ConnectSucceeded {
+        /// The backend.
+        backend: BackendId,
+        /// The address of the backend that has accepted the connection.
+        address: SocketAddr,
+    },
     /// A client's connection was closed because it has waited for a backend in vain, or because the
     /// service has been without one for too long.
     NoBackend {

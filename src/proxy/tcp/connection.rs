@@ -945,6 +945,10 @@ impl Connection {
             });
         }
         context.connect_time(target.backend).record(duration);
+        if context.pools.is_avoided(self.service, &target) {
+            let (backend, address) = (target.backend, target.address);
+            context.report(ProxyReport::ConnectSucceeded { backend, address });
+        }
         let counters = context.counters(self.service);
         counters.count_connect(duration);
         context.retry_waiting |= context.has_retrying_clients && counters.waiting.get() > 0;

@@ -52,7 +52,6 @@ impl EventDescription {
 fn in_words(value: &str) -> String {
     match value {
         "resignation" => "the holder has handed it over".into(),
-        "overdue" => "the backend is slower to accept than usual".into(),
         _ if value.contains(' ') => value.into(),
         _ => value.replace('_', " "),
     }

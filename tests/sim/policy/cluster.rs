@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Way};
 use chinthe_core::{
-    AdminState, Backend, CheckFailure, CommandFailure, Core, FailureKind, Incarnation, Input,
-    LinkState, ListenerState, Message, Output, Override, OverrideTarget, OverrideValue, PortId,
-    ServiceId, Stamp, Time, Transition, VipState, ideal_answer, wildcard,
+    AdminState, Backend, Cause, CheckFailure, CommandFailure, Core, FailureKind, Incarnation,
+    Input, LinkState, ListenerState, Message, Output, Override, OverrideTarget, OverrideValue,
+    PortId, ServiceId, Stamp, Time, Transition, VipState, ideal_answer, wildcard,
 };
 
+use super::chance::{Answer, CHECK_TIMEOUT};
 use super::facts::{Condition, Facts, Forecast, Record};
 use super::setup::{
     BACKENDS, Firewall, Server, Setup, backends_of, port_index, port_number, service_id,
@@ -33,6 +34,10 @@ const NEXT_FAILURE_TIME: Duration = milliseconds(550);
 const GATEWAY_TIMEOUT: Duration = seconds(5);
 /// How long the connections of clients continue on the old holder.
 const CONNECTION_TIME: Duration = seconds(20);
+/// After this time the proxy reports a connect as overdue, and tries another backend if one is left.
+const OVERDUE_TIME: Duration = milliseconds(100);
+/// The default `timeout.connect`.
+const CONNECT_TIMEOUT: Duration = seconds(5);
 /// A core that needs more rounds at the same moment keeps the processor busy.
 const MAX_ROUNDS: usize = 20;
 
@@ -79,6 +84,8 @@ enum Probe {
     ExtraCheck(usize),
     Backend(usize),
     Path(u64),
+    /// The next client of the service at this port.
+    Client(usize),
 }
 
 /// One run of a probe. Its result shows the world at its start.
@@ -95,6 +102,8 @@ enum Event {
     EndRun(Run),
     /// The daemon reads its listeners, and the guard reports the gateway.
     ReadHost,
+    /// A client's connection to this backend has been accepted.
+    Connected(usize),
 }
 
 /// The loop of events.
@@ -177,6 +186,7 @@ impl<'a> Cluster<'a> {
             Event::EndRun(run) if is_current(run.probe) => self.end_run(node, run),
             Event::StartRun(_) | Event::EndRun(_) => {}
             Event::ReadHost => self.read_host(node),
+            Event::Connected(backend) => self.report_success(node, backend),
         }
     }
 
@@ -257,7 +267,8 @@ impl<'a> Cluster<'a> {
             message,
             age: Duration::ZERO,
         };
-        self.schedule(LATENCY, to, Event::Input(input.into()));
+        let latency = LATENCY + self.setup.latencies[from] + self.setup.latencies[to];
+        self.schedule(latency, to, Event::Input(input.into()));
     }
 
     fn publish_views(&mut self, node: usize) {
@@ -362,6 +373,20 @@ impl Cluster<'_> {
                 self.decide(node);
             }
             (Condition::BackendLost(backend), true) => self.fail_client(node, backend),
+            (Condition::Unreliable(port), true) => self.start_clients(node, port),
+            (Condition::BackendSilent(backend), true) => {
+                self.start_clients(node, backend / BACKENDS);
+            }
+            (
+                Condition::LinkDown(vip)
+                | Condition::WithoutAddress(vip)
+                | Condition::WithoutNeighbours(vip),
+                _,
+            ) => self.report_network(node, vip),
+            (Condition::AddressRefused(vip), true) if self.facts.runs(node) => {
+                let (vip, cause) = (vip_id(vip), Cause::AddressRefused);
+                self.input(node, Input::HoldLost { vip, cause });
+            }
             (Condition::GatewaySilent, true) => self.read_host_after(GATEWAY_TIMEOUT, node),
             _ => self.read_host_after(Duration::ZERO, node),
         }
@@ -379,6 +404,22 @@ impl Cluster<'_> {
             };
             self.input(node, input);
         }
+    }
+
+    /// Reports the state of a VIP's interface, and whether another machine answers there.
+    fn report_network(&mut self, node: usize, vip: usize) {
+        let state = if self.facts.has(node, Condition::LinkDown(vip)) {
+            LinkState::Down
+        } else if self.facts.has(node, Condition::WithoutAddress(vip)) {
+            LinkState::WithoutAddress
+        } else {
+            LinkState::Up
+        };
+        let has_neighbour = !self.facts.has(node, Condition::WithoutNeighbours(vip));
+        let address = has_neighbour.then(|| backend_address(0).ip());
+        let (vip, mac) = (vip_id(vip), mac(node));
+        self.input(node, Input::Link { vip, state, mac });
+        self.input(node, Input::Neighbour { vip, address });
     }
 
     fn command(&mut self, target: OverrideTarget, value: OverrideValue) {
@@ -454,15 +495,10 @@ impl Cluster<'_> {
             clients_due_at: self.now,
             served: BTreeSet::new(),
         });
-        for vip in (0..setup.vips()).map(vip_id) {
-            self.input(
-                node,
-                Input::Link {
-                    vip,
-                    state: LinkState::Up,
-                    mac: mac(node),
-                },
-            );
+        for vip in 0..setup.vips() {
+            // A new daemon doesn't know what the kernel has refused.
+            self.facts.conditions[node].remove(&Condition::AddressRefused(vip));
+            self.report_network(node, vip);
         }
         for service in setup.services().map(service_id) {
             self.input(
@@ -475,6 +511,9 @@ impl Cluster<'_> {
         }
         for input in self.overrides.clone() {
             self.input(node, input);
+        }
+        for port in setup.services() {
+            self.start_clients(node, port);
         }
         self.read_host(node);
         let backends = setup.services().flat_map(backends_of).map(Probe::Backend);
@@ -499,13 +538,17 @@ impl Cluster<'_> {
             }
             Probe::Backend(backend) => (Condition::BackendLost(backend), self.setup.health_check),
             Probe::Path(number) => return self.start_path_check(node, number),
+            Probe::Client(port) => return self.connect_client(node, port),
         };
-        if let Probe::Backend(_) = probe {
+        if let Probe::Backend(backend) = probe {
             let running = &mut self.daemon(node).running;
             let has_to_wait = running.contains_key(&probe);
             running.insert(probe, has_to_wait);
             if has_to_wait {
                 return;
+            }
+            if self.setup.chance.is_some() {
+                return self.start_health_check_by_chance(node, backend);
             }
         }
         let passes = !self.facts.has(node, fault);
@@ -553,6 +596,7 @@ impl Cluster<'_> {
             }
             Probe::Backend(backend) => return self.end_health_check(node, backend, run),
             Probe::Path(number) => return self.end_path_check(node, number, run),
+            Probe::Client(_) => unreachable!("a client has no result"),
         };
         // The variation lets the phases of the nodes drift apart.
         let delay = self.random.between(interval * 4 / 5, interval);
@@ -573,10 +617,17 @@ impl Cluster<'_> {
             *due_at = next_regular;
             next_regular
         };
+        let failure = if run.passes {
+            None
+        } else if now.since(run.began_at) >= CHECK_TIMEOUT {
+            Some(CheckFailure::Timeout)
+        } else {
+            Some(CheckFailure::Refused)
+        };
         let input = Input::HealthChecked {
             backend: backend_id(backend),
             address: Some(backend_address(backend)),
-            failure: (!run.passes).then_some(CheckFailure::Refused),
+            failure,
             age: now.since(run.began_at),
             is_extra,
         };
@@ -798,6 +849,111 @@ impl Cluster<'_> {
                 last_served,
             });
             self.schedule(milliseconds(80), node, Event::Input(input.into()));
+        }
+    }
+}
+
+/// Health checks and clients in a world of chance.
+impl Cluster<'_> {
+    /// What a backend does with a connection of a node. `is_check` is false for a client.
+    fn answer(&mut self, node: usize, backend: usize, is_check: bool) -> Answer {
+        let is_unreliable = self
+            .facts
+            .has(node, Condition::Unreliable(backend / BACKENDS));
+        if self.facts.has(node, Condition::BackendSilent(backend)) {
+            return Answer::AcceptedAfter(LENGTH);
+        }
+        if self.facts.has(node, Condition::BackendLost(backend)) {
+            return Answer::Refused;
+        }
+        match self.setup.chance.filter(|_| is_unreliable) {
+            Some(chance) if is_check => chance.flaw.answer_to_check(&mut self.random),
+            Some(chance) => chance.flaw.answer_to_client(&mut self.random),
+            None => Answer::AcceptedAfter(Duration::ZERO),
+        }
+    }
+
+    fn start_health_check_by_chance(&mut self, node: usize, backend: usize) {
+        let probe = Probe::Backend(backend);
+        if self.setup.has_no_check() {
+            return self.end_run_after(LATENCY, node, probe, true);
+        }
+        let usual = self.setup.health_check.pass_time;
+        let usual = self.random.between(usual / 2, usual);
+        let (duration, passes) = match self.answer(node, backend, true) {
+            Answer::AcceptedAfter(delay) if usual + delay < CHECK_TIMEOUT => (usual + delay, true),
+            Answer::AcceptedAfter(_) => (CHECK_TIMEOUT, false),
+            Answer::Refused => (usual, false),
+        };
+        self.end_run_after(duration, node, probe, passes);
+    }
+
+    /// Plans the next client of a service. Single clients are simulated only while its backends are
+    /// unreliable or silent.
+    fn start_clients(&mut self, node: usize, port: usize) {
+        let Some(chance) = self.setup.chance else {
+            return;
+        };
+        let is_silent = |backend| self.facts.has(node, Condition::BackendSilent(backend));
+        let is_needed =
+            self.facts.has(node, Condition::Unreliable(port)) || backends_of(port).any(is_silent);
+        if is_needed && self.setup.has_clients && self.daemons[node].is_some() {
+            let mut distance = chance.client_distance * 2;
+            if !self.gets_clients(node, port) {
+                distance = distance.max(seconds(1));
+            }
+            let delay = self.random.up_to(distance);
+            self.start_run_after(delay, node, Probe::Client(port));
+        }
+    }
+
+    fn gets_clients(&self, node: usize, port: usize) -> bool {
+        self.served_ports(node).any(|(_, served)| served == port)
+    }
+
+    /// Tries the backends of the pool for one client, as the proxy does.
+    fn connect_client(&mut self, node: usize, port: usize) {
+        self.start_clients(node, port);
+        if !self.gets_clients(node, port) {
+            return;
+        }
+        let pool = self.daemon(node).core.pool(service_id(port));
+        let mut pool = pool.expect("the service exists");
+        let turn = self.random.below(pool.targets.len());
+        pool.targets.rotate_left(turn);
+        pool.targets.append(&mut pool.fallback);
+        let mut waited = LATENCY;
+        for (tried, target) in pool.targets.iter().enumerate() {
+            let (backend, address) = (target.backend, target.address);
+            let index = backend.0 as usize;
+            let failed = Event::Input(Input::ConnectFailed { backend, address }.into());
+            let Answer::AcceptedAfter(delay) = self.answer(node, index, false) else {
+                self.schedule(waited, node, failed);
+                continue;
+            };
+            if delay > OVERDUE_TIME {
+                let overdue = Input::ConnectOverdue { backend, address };
+                self.schedule(waited + OVERDUE_TIME, node, Event::Input(overdue.into()));
+                if tried + 1 < pool.targets.len() {
+                    waited += OVERDUE_TIME;
+                    continue;
+                }
+            }
+            if delay < CONNECT_TIMEOUT {
+                self.schedule(waited + delay, node, Event::Connected(index));
+            } else {
+                self.schedule(waited + CONNECT_TIMEOUT, node, failed);
+            }
+            return;
+        }
+    }
+
+    /// The proxy reports a successful connect only to an address that the pool avoids.
+    fn report_success(&mut self, node: usize, backend: usize) {
+        let pool = self.daemon(node).core.pool(service_id(backend / BACKENDS));
+        let (backend, address) = (backend_id(backend), backend_address(backend));
+        if pool.is_some_and(|pool| pool.avoided.iter().any(|one| one.backend == backend)) {
+            self.input(node, Input::ConnectSucceeded { backend, address });
         }
     }
 }

@@ -4,6 +4,7 @@
 //! have two answers: what is possibly so, and what is surely so. The oracle allows a move that is
 //! possibly right, and demands one that is surely right.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chinthe_core::Time;
@@ -22,6 +23,11 @@ const PORT_TIME: Duration = seconds(16);
 /// How long a program that `notify` starts may take to listen.
 const NOTIFY_GRACE: Duration = seconds(30);
 
+/// A node on which a health check has failed or been late counts as unsteady for this long.
+const UNSTEADY_TIME: Duration = seconds(300);
+/// How long a difference to an unsteady node has to last.
+const LASTING_DIFFERENCE: Duration = seconds(60);
+
 /// The result that an indicator has on a node, once the node has had the time to measure it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reading {
@@ -31,6 +37,8 @@ pub(super) enum Reading {
     Hidden,
     /// The result depends on the order of events.
     Unsure,
+    /// The result depends on chance, which is the same for all nodes.
+    Random,
 }
 
 /// The world from `at` until the next moment.
@@ -180,14 +188,44 @@ impl<'a> Evidence<'a> {
         if !is_in_service || required.any(|(indicator, _)| !facts.passes(node, *indicator)) {
             return Some(false);
         }
+        let mut is_sure = true;
+        for &vip in &self.group.vips {
+            let faults = [
+                Condition::LinkDown,
+                Condition::WithoutAddress,
+                Condition::AddressRefused,
+            ];
+            if faults.iter().any(|fault| facts.has(node, fault(vip))) {
+                return Some(false);
+            }
+            // An empty network looks the same, unless a working node has neighbours there.
+            if facts.has(node, Condition::WithoutNeighbours(vip)) {
+                if facts.conditions.iter().any(BTreeSet::is_empty) {
+                    return Some(false);
+                }
+                is_sure = false;
+            }
+        }
+        let is_unreliable = |port| facts.has(node, Condition::Unreliable(port));
+        if !is_sure || self.required_services().any(is_unreliable) {
+            return None;
+        }
         // A node without peers and backends may count itself as isolated.
         let has_peer = (0..self.setup.nodes).any(|other| other != node && facts.runs(other));
         (has_peer
             || self
                 .setup
                 .services()
-                .all(|port| facts.has_backend(node, port)))
+                .all(|port| facts.has_backend(node, port) && !is_unreliable(port)))
         .then_some(true)
+    }
+
+    /// The ports of the services that are tracked with weight 0.
+    fn required_services(&self) -> impl Iterator<Item = usize> {
+        self.group.track.iter().filter_map(|tracked| match tracked {
+            (Indicator::Service(port), 0) => Some(*port),
+            _ => None,
+        })
     }
 
     fn read_port(
@@ -231,7 +269,12 @@ impl<'a> Evidence<'a> {
     fn read(&self, facts: &Facts, node: usize, indicator: Indicator) -> Reading {
         let setup = self.setup;
         if facts.passes(node, indicator) {
-            return Reading::Passes;
+            return match indicator {
+                Indicator::Service(port) if facts.has(node, Condition::Unreliable(port)) => {
+                    Reading::Random
+                }
+                _ => Reading::Passes,
+            };
         }
         let is_measurable = match indicator {
             Indicator::Port(port) => {
@@ -276,6 +319,34 @@ impl<'a> Evidence<'a> {
             .all(|moment| moment.eligible[node] == Some(false))
     }
 
+    /// Whether a holder surely has had to release the VIP. Without the backends of a required service,
+    /// it may wait for the comparison with an unsteady node.
+    pub(super) fn has_to_release(&self, holder: usize, now: usize) -> bool {
+        let mut time = self.settling_time;
+        for other in (0..self.setup.nodes).filter(|other| *other != holder) {
+            if self
+                .required_services()
+                .any(|port| self.may_be_unsteady(other, port, now))
+            {
+                time = self.settling_time + LASTING_DIFFERENCE;
+            }
+        }
+        let mut moments = self.last(time, now).iter();
+        moments.all(|moment| moment.eligible[holder] == Some(false))
+    }
+
+    /// Whether a health check of the service at a port may have failed or been late on a node lately.
+    fn may_be_unsteady(&self, node: usize, port: usize, now: usize) -> bool {
+        let mut moments = self.last(UNSTEADY_TIME + self.settling_time, now).iter();
+        moments.any(|moment| moment.facts.has_backend_trouble(node, port))
+    }
+
+    /// Whether backends of the VIP have been unreliable lately.
+    pub(super) fn has_chance(&self, now: usize) -> bool {
+        let mut readings = self.recent(now).iter().flat_map(|moment| &moment.readings);
+        readings.any(|readings| readings.contains(&Reading::Random))
+    }
+
     /// The indicators that count as failed on two nodes. A fault that begins and ends on both at the same
     /// moments is never a difference, whichever of them notices it first.
     pub(super) fn failures(
@@ -287,7 +358,14 @@ impl<'a> Evidence<'a> {
     ) -> Failures {
         let mut failures = Failures::default();
         for (index, indicator) in self.indicators.iter().enumerate() {
-            let moments = self.last(self.detection_time(*indicator), now);
+            let mut time = self.detection_time(*indicator);
+            if let Indicator::Service(port) = *indicator
+                && certainty == Certainty::Surely
+                && self.may_be_unsteady(challenger, port, now)
+            {
+                time += LASTING_DIFFERENCE;
+            }
+            let moments = self.last(time, now);
             let of = |node: usize| {
                 moments
                     .iter()
@@ -297,7 +375,9 @@ impl<'a> Evidence<'a> {
             let may_fail = |node| of(node).any(|reading| reading != Reading::Passes);
             let is_shared = of(challenger).eq(of(holder))
                 && !self.has_brief_change(*indicator, holder, moments)
-                && of(holder).all(|reading| matches!(reading, Reading::Passes | Reading::Fails));
+                && of(holder).all(|reading| {
+                    matches!(reading, Reading::Passes | Reading::Fails | Reading::Random)
+                });
             let is_marked =
                 |moment: &Moment<'_>| moment.blind_marks.contains(&(challenger, *indicator));
             if is_shared && !always_fails(holder) {

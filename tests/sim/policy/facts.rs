@@ -11,7 +11,21 @@ use super::setup::{Indicator, Setup, backends_of};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Condition {
     CheckFails(usize),
+    /// This backend refuses the node.
     BackendLost(usize),
+    /// This backend doesn't answer the node.
+    BackendSilent(usize),
+    /// The backends of the service at this port have the set-up's flaw. All nodes have this
+    /// condition together.
+    Unreliable(usize),
+    /// The interface of this VIP has no carrier.
+    LinkDown(usize),
+    /// The interface of this VIP has lost the node's own address.
+    WithoutAddress(usize),
+    /// No other machine answers on the network of this VIP.
+    WithoutNeighbours(usize),
+    /// The kernel has refused the address of this VIP less than 30 s ago.
+    AddressRefused(usize),
     /// The firewall drops this port at all addresses.
     Closed(usize),
     /// The firewall drops this port only at the VIPs, so only a holder shows the fault.
@@ -71,7 +85,18 @@ impl Facts {
     }
 
     pub(super) fn has_backend(&self, node: usize, port: usize) -> bool {
-        backends_of(port).any(|backend| !self.has(node, Condition::BackendLost(backend)))
+        backends_of(port).any(|backend| self.reaches(node, backend))
+    }
+
+    fn reaches(&self, node: usize, backend: usize) -> bool {
+        !self.has(node, Condition::BackendLost(backend))
+            && !self.has(node, Condition::BackendSilent(backend))
+    }
+
+    /// Whether a health check of the service at a port can fail or be late on a node.
+    pub(super) fn has_backend_trouble(&self, node: usize, port: usize) -> bool {
+        self.has(node, Condition::Unreliable(port))
+            || backends_of(port).any(|backend| !self.reaches(node, backend))
     }
 
     /// Whether the clients of a VIP could connect to a port if this node were the holder.

@@ -1,7 +1,8 @@
 //! A generator for the policy: which node holds a VIP during half an hour of faults that last,
 //! repeat, and are repaired on only some nodes.
 //!
-//! For each seed `setup` draws a configuration, and `story` the faults and commands. `cluster`
+//! For each seed `setup` draws a configuration, and `story` the faults and commands. In some seeds
+//! backends fail by `chance`. `cluster`
 //! plays them on real cores, and records the `facts` of the simulated world. `evidence` derives
 //! what nodes can have measured, and `oracle` checks the holders against that. These two read no
 //! state of a core.
@@ -10,6 +11,7 @@
 //! * `SIM_FIRST=42` starts at that seed instead of 0.
 //! * `SIM_LINES=100` prints that many lines of the timeline before a finding.
 
+mod chance;
 mod cluster;
 mod evidence;
 mod examples;
@@ -21,9 +23,12 @@ mod story;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
+use chinthe_core::Time;
+
 use self::cluster::Cluster;
 use self::facts::Record;
 use self::setup::Setup;
+use self::story::Step;
 use crate::random::Random;
 use crate::sweep::{from_environment, on_all_processors};
 
@@ -47,18 +52,33 @@ struct Outcome {
     finding: Option<(String, String)>,
 }
 
+/// Plays a seed in a world that has chance, ineligible nodes and unequal delays, too.
 fn run(seed: u64) -> Outcome {
+    let mut random = Random::new(seed);
+    let mut setup = Setup::draw(&mut random);
+    setup.draw_irregularities(&mut random);
+    let mut story = story::draw(&setup, &mut random);
+    story::add_irregularities(&mut story, &setup, &mut random);
+    play(seed, &setup, story, random)
+}
+
+/// Plays a seed in a world without those.
+fn run_regular(seed: u64) -> Outcome {
     let mut random = Random::new(seed);
     let setup = Setup::draw(&mut random);
     let story = story::draw(&setup, &mut random);
-    let record = Cluster::new(&setup, random).play(story);
+    play(seed, &setup, story, random)
+}
+
+fn play(seed: u64, setup: &Setup, story: Vec<(Time, Step)>, random: Random) -> Outcome {
+    let record = Cluster::new(setup, random).play(story);
     let mut hasher = DefaultHasher::new();
     for (at, text) in &record.timeline {
         (at.as_nanos(), text).hash(&mut hasher);
     }
     Outcome {
         checksum: hasher.finish(),
-        finding: describe_first_finding(seed, &setup, &record),
+        finding: describe_first_finding(seed, setup, &record),
     }
 }
 
@@ -77,7 +97,7 @@ fn describe_first_finding(seed: u64, setup: &Setup, record: &Record) -> Option<(
 #[test]
 fn the_seeds_of_earlier_findings_pass() {
     for seed in [466, 1904, 2103, 5614, 7378, 9119, 9129, 14485, 14928] {
-        assert_eq!(run(seed).finding, None);
+        assert_eq!(run_regular(seed).finding, None);
     }
 }
 
@@ -92,7 +112,11 @@ fn the_right_node_holds_each_vip_through_half_an_hour_of_faults() {
     let traces = checksums.fold(0_u64, |all, checksum| all.rotate_left(7) ^ checksum);
     println!("{count} seeds of the policy: traces {traces:#018x}");
     let findings = results.into_iter().filter_map(|outcome| outcome.finding);
-    let findings: Vec<_> = findings.collect();
+    let (at_onset, findings): (Vec<_>, Vec<_>) =
+        findings.partition(|(summary, _)| summary.contains(oracle::ONSET));
+    for (summary, _) in &at_onset {
+        println!("{summary}");
+    }
     for (index, (summary, details)) in findings.iter().enumerate() {
         println!("{summary}");
         if index < DETAILED_FINDINGS {
@@ -103,5 +127,11 @@ fn the_right_node_holds_each_vip_through_half_an_hour_of_faults() {
         findings.is_empty(),
         "{} of {count} seeds failed",
         findings.len()
+    );
+    // Chance can't be ruled out when a shared fault begins.
+    assert!(
+        at_onset.len() as u64 <= count.div_ceil(100),
+        "in {} of {count} seeds a VIP moves when backends become unreliable",
+        at_onset.len()
     );
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | rescue | A holder that fails an indicator leaves within the detection time if a better node passes it. A VIP that serves nothing reaches a working node within one back-off per node. |
 //! | no harm | No hand-over goes to a node with more known faults than another candidate. |
-//! | reason | A VIP leaves an eligible holder only for a better node, or for a speculative move while it serves nothing. So shared faults, full ports and the faults of other VIPs move nothing. |
+//! | reason | A VIP leaves an eligible holder only for a better node, or for a speculative move while it serves nothing. So shared faults, also by chance, full ports and the faults of other VIPs move nothing. |
 //! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file. No VIP wanders. |
 //! | convergence | After these waits no node is better than the holder, and a group is on one node. |
 //! | truth | The successor is the second node of `explain`, and the one that `drain` has judged. |
@@ -28,6 +28,10 @@ const FREE_LOSSES: usize = 3;
 const FIRST_BACK_OFF: Duration = seconds(30);
 const LONGEST_BACK_OFF: Duration = seconds(600);
 const BACK_OFF_MEMORY: Duration = seconds(1200);
+
+/// The name of the finding that a VIP has moved in the first seconds of unreliable backends.
+pub(super) const ONSET: &str = "onset: the VIP moves when backends become unreliable";
+const ONSET_TIME: Duration = seconds(10);
 
 /// The error is the text of a finding.
 type Verdict = Result<(), String>;
@@ -62,11 +66,15 @@ struct Oracle<'a> {
     needed_since: Vec<Option<Time>>,
     /// The moments at which a condition or a `move` has changed.
     changes: Vec<usize>,
+    moved_at_onset: Option<Time>,
 }
 
-/// The earliest violation of a property, with its time.
+/// The earliest violation of a property, with its time. A move at the [`ONSET`] counts only if there is
+/// no other one.
 pub(super) fn first_finding(setup: &Setup, record: &Record) -> Option<(Time, String)> {
-    let findings = setup.groups.iter().filter_map(|group| {
+    let mut findings = Vec::new();
+    let mut at_onset = Vec::new();
+    for group in &setup.groups {
         let evidence = &Evidence::new(setup, group, record);
         let mut oracle = Oracle {
             setup,
@@ -78,16 +86,16 @@ pub(super) fn first_finding(setup: &Setup, record: &Record) -> Option<(Time, Str
             better_since: vec![None; setup.nodes],
             needed_since: vec![None; setup.nodes],
             changes: vec![0],
+            moved_at_onset: None,
         };
-        (1..evidence.moments.len()).find_map(|now| {
+        findings.extend((1..evidence.moments.len()).find_map(|now| {
             let text = oracle.check(now).err()?;
-            Some((
-                evidence.moments[now].at,
-                format!("{text} (VIP {})", group.vips[0]),
-            ))
-        })
-    });
-    findings.min()
+            let text = format!("{text} (VIP {})", group.vips[0]);
+            Some((evidence.moments[now].at, text))
+        }));
+        at_onset.extend(oracle.moved_at_onset.map(|at| (at, ONSET.to_owned())));
+    }
+    findings.into_iter().min().or(at_onset.into_iter().min())
 }
 
 fn doubled_back_off(doublings: usize) -> Duration {
@@ -132,7 +140,7 @@ impl Oracle<'_> {
             return Ok(());
         }
         require!(
-            !self.evidence.is_surely_ineligible(holder, now),
+            !self.evidence.has_to_release(holder, now),
             "rescue: node {holder} is not eligible"
         );
         for vip in &self.group.vips {
@@ -180,7 +188,7 @@ impl Oracle<'_> {
         let has_same_file = facts.have_same_file(node, holder);
         let waited = duration_of(is_better && has_same_file, &mut self.better_since[node], at);
         let losses = self.moves.iter().filter(|one| one.from == node).count();
-        let wait = self.wait(losses) + self.evidence.settling_time;
+        let wait = self.wait(node, losses) + self.evidence.settling_time;
         require!(
             waited <= wait,
             "convergence: node {node} has been better than node {holder} for {waited:?}"
@@ -231,13 +239,12 @@ impl Oracle<'_> {
         let is_voluntary = !has_lost_node && self.evidence.is_surely_eligible(from, now);
         let is_escape = failures.only_on_holder().next().is_some();
         let is_return = is_voluntary && !is_speculative && !is_escape && !self.is_commanded(now);
-        if is_voluntary && !is_speculative {
-            require!(
-                self.may_replace(to, from, now),
-                "reason: node {to} is not better than node {from}"
-            );
-        }
-        if is_return && !self.is_owner(to) {
+        let lacks_reason = is_voluntary && !is_speculative && !self.may_replace(to, from, now);
+        if lacks_reason && self.is_onset(at) {
+            self.moved_at_onset = Some(at);
+        } else if lacks_reason {
+            return Err(format!("reason: node {to} is not better than node {from}"));
+        } else if is_return && !self.is_owner(to) {
             self.check_return(from, to, now)?;
         }
         self.check_harm(from, to, now)?;
@@ -293,7 +300,7 @@ impl Oracle<'_> {
         let since = running.last().map_or(at, |moment| moment.at);
         let counted = self.moves.iter().filter(|one| one.at > since + seconds(1));
         let losses = counted.filter(|one| one.from == to && !one.is_commanded);
-        let wait = self.wait(losses.count());
+        let wait = self.wait(to, losses.count());
         let waiting = (0..now)
             .rev()
             .take_while(|then| evidence.moments[*then].at + wait > at + seconds(1));
@@ -340,7 +347,7 @@ impl Oracle<'_> {
         };
         let moved_at = self.moves.last().map_or(Time::ZERO, |one| one.at);
         let settled_at = self.changed_at(1).max(moved_at) + self.evidence.settling_time;
-        if asked_at < settled_at || at > asked_at + seconds(1) {
+        if asked_at < settled_at || at > asked_at + seconds(1) || self.evidence.has_chance(now) {
             return Ok(());
         }
         require!(
@@ -426,6 +433,17 @@ impl Oracle<'_> {
         (0..self.setup.nodes).filter(move |node| self.evidence.is_surely_eligible(*node, now))
     }
 
+    /// Whether backends have only just become unreliable.
+    fn is_onset(&self, at: Time) -> bool {
+        let is_unreliable = |time, port| {
+            self.record
+                .facts_at(time)
+                .has(0, Condition::Unreliable(port))
+        };
+        self.ports()
+            .any(|port| is_unreliable(at, port) && !is_unreliable(at - ONSET_TIME, port))
+    }
+
     fn is_owner(&self, node: usize) -> bool {
         self.group.priorities[node] == OWNER
     }
@@ -455,8 +473,8 @@ impl Oracle<'_> {
     }
 
     /// How long a node has to be better before it gets the VIP, after this many losses of it.
-    fn wait(&self, losses: usize) -> Duration {
-        let mut wait = self.group.preempt_delay;
+    fn wait(&self, node: usize, losses: usize) -> Duration {
+        let mut wait = self.group.preempt_delays[node];
         if self.group.is_damped && losses > FREE_LOSSES {
             wait = wait.max(doubled_back_off(losses - FREE_LOSSES - 1));
         }

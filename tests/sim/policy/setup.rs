@@ -9,6 +9,7 @@ use chinthe_core::{
     ProbeMethod, ServiceId, ServiceSettings, Settings, Tracked, VipSettings,
 };
 
+use super::chance::{CHECK_TIMEOUT, Chance};
 use super::{milliseconds, seconds};
 use crate::machine::{
     address, backend_address, backend_id, backend_name, check_id, member, node_name, vip_address,
@@ -35,6 +36,10 @@ pub(super) struct Setup {
     pub(super) has_clients: bool,
     /// Only weighted checks fail, and no option delays a move. keepalived can do the same.
     pub(super) is_plain_vrrp: bool,
+    /// `None` if no backend is ever unreliable.
+    pub(super) chance: Option<Chance>,
+    /// For each node: how much longer its messages take, in each direction.
+    pub(super) latencies: Vec<Duration>,
 }
 
 /// The VIPs of a group, or a single VIP.
@@ -44,7 +49,8 @@ pub(super) struct Group {
     /// The base priority of each node.
     pub(super) priorities: Vec<u8>,
     pub(super) preempt: bool,
-    pub(super) preempt_delay: Duration,
+    /// The `preempt_delay` of each node.
+    pub(super) preempt_delays: Vec<Duration>,
     pub(super) is_damped: bool,
     /// The tracked checks and services, with their weights.
     pub(super) track: Vec<(Indicator, i16)>,
@@ -97,8 +103,8 @@ pub(super) struct Schedule {
     /// The longest duration of a run that passes, and of one that fails.
     pub(super) pass_time: Duration,
     pub(super) fail_time: Duration,
-    rise: u32,
-    fall: u32,
+    pub(super) rise: u32,
+    pub(super) fall: u32,
 }
 
 impl Schedule {
@@ -168,8 +174,11 @@ impl Setup {
             random.pick(&[1000, 3000, 3000])
         };
         let has_firewall = !is_plain_vrrp && random.per_mille(200);
+        let nodes = random.pick(&[2, 2, 2, 3, 3, 3, 4]);
         let mut setup = Self {
-            nodes: random.pick(&[2, 2, 2, 3, 3, 3, 4]),
+            nodes,
+            chance: None,
+            latencies: vec![Duration::ZERO; nodes],
             interval: milliseconds(interval),
             groups: Vec::new(),
             ports: Vec::new(),
@@ -205,6 +214,34 @@ impl Setup {
             setup.draw_group(vips, random);
         }
         setup
+    }
+
+    /// Lets backends be unreliable in some set-ups, and delays differ between the nodes.
+    pub(super) fn draw_irregularities(&mut self, random: &mut Random) {
+        if self.is_plain_vrrp {
+            return;
+        }
+        if self.services().next().is_some() && random.per_mille(700) {
+            self.chance = Some(Chance::draw(random));
+            self.has_clients |= random.per_mille(800);
+            self.health_check.fail_time = CHECK_TIMEOUT;
+        }
+        if random.per_mille(300) {
+            for delay in self
+                .groups
+                .iter_mut()
+                .flat_map(|group| &mut group.preempt_delays)
+            {
+                *delay = seconds(random.pick(&[0, 10, 90]));
+            }
+        }
+        if random.per_mille(300) {
+            self.latencies.fill_with(|| random.up_to(milliseconds(5)));
+        }
+    }
+
+    pub(super) fn has_no_check(&self) -> bool {
+        self.chance.is_some_and(|chance| chance.has_no_check)
     }
 
     fn draw_ports(&mut self, vip: usize, random: &mut Random) {
@@ -247,7 +284,7 @@ impl Setup {
             vips: vips.to_vec(),
             priorities,
             preempt: random.per_mille(850),
-            preempt_delay: seconds(delay),
+            preempt_delays: vec![seconds(delay); self.nodes],
             is_damped: has_options && random.per_mille(800),
             track,
         });
@@ -350,7 +387,7 @@ impl Setup {
             advertisement_interval: self.interval,
             preempt_policy: PreemptPolicy {
                 preempt: group.preempt,
-                preempt_delay: group.preempt_delay,
+                preempt_delay: group.preempt_delays[node],
                 damped: group.is_damped,
                 ..PreemptPolicy::default()
             },
@@ -379,6 +416,8 @@ impl Setup {
             rise: self.health_check.rise,
             fall: self.health_check.fall,
             weight: 1,
+            has_no_check: self.has_no_check(),
+            has_indirect_check: self.has_no_check(),
             ..BackendSettings::default()
         });
         ServiceSettings {
@@ -416,6 +455,7 @@ impl fmt::Display for Setup {
             writeln!(f, "{group:?}")?;
         }
         writeln!(f, "ports: {:?}", self.ports)?;
+        writeln!(f, "{:?}, latencies: {:?}", self.chance, self.latencies)?;
         writeln!(f, "checks: {:?}", self.checks)?;
         writeln!(f, "backends: {:?}", self.health_check)
     }

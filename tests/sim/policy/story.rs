@@ -54,6 +54,58 @@ pub(super) fn draw(setup: &Setup, random: &mut Random) -> Vec<(Time, Step)> {
     story.steps
 }
 
+/// Adds the times in which backends are unreliable or silent, and in which a node can't hold one VIP.
+pub(super) fn add_irregularities(
+    steps: &mut Vec<(Time, Step)>,
+    setup: &Setup,
+    random: &mut Random,
+) {
+    let is_only_chance = setup.chance.is_some_and(|chance| chance.is_only_fault);
+    if is_only_chance {
+        steps.clear();
+    }
+    let mut add = |conditions: Vec<Condition>, nodes: Vec<usize>, at: Time, length: Duration| {
+        steps.push((at, Step::Begin(conditions.clone(), nodes.clone())));
+        steps.push((at + length, Step::End(conditions, nodes)));
+    };
+    if let Some(chance) = setup.chance {
+        let port = random.pick(&setup.services().collect::<Vec<_>>());
+        let longest = chance.longest_episode();
+        for first_second in [60, 900] {
+            let at = START + seconds(first_second) + random.up_to(seconds(400));
+            let all = (0..setup.nodes).collect();
+            let length = random.between(longest / 2, longest);
+            add(vec![Condition::Unreliable(port)], all, at, length);
+        }
+        if !is_only_chance {
+            let silent = backends_of(port).map(Condition::BackendSilent).collect();
+            let at = START + random.between(seconds(60), seconds(1500));
+            let node = random.below(setup.nodes);
+            add(silent, vec![node], at, random.up_to(seconds(200)));
+        }
+    }
+    if is_only_chance || setup.is_plain_vrrp {
+        return;
+    }
+    for group in &setup.groups {
+        if group.vips.len() == 1 && !random.per_mille(200) {
+            continue;
+        }
+        for first_second in [60, 460, 860, 1260] {
+            let vip = random.pick(&group.vips);
+            let length = random.between(seconds(20), seconds(200));
+            let (condition, length) = random.pick(&[
+                (Condition::LinkDown(vip), length),
+                (Condition::WithoutAddress(vip), length),
+                (Condition::WithoutNeighbours(vip), length),
+                (Condition::AddressRefused(vip), seconds(30)),
+            ]);
+            let at = START + seconds(first_second) + random.up_to(seconds(190));
+            add(vec![condition], vec![random.below(setup.nodes)], at, length);
+        }
+    }
+}
+
 impl Story<'_> {
     fn wait(&mut self) {
         let (shortest, longest) = self.random.pick(&[(0, 10), (10, 40), (40, 70), (40, 120)]);
