@@ -180,7 +180,7 @@ groups:
         expr: |
           max by (cluster, node, kind, subject) (chinthe_node_problems{
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority|no_spare",
-            kind!~"peer_refused|member_lost|member_missing|one_way_traffic|path_fails|path_avoided|configuration_differs",
+            kind!~"peer_refused|member_lost|member_missing|one_way_traffic|path_fails|configuration_differs",
             kind!~"connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
           })
         for: 2m
@@ -274,7 +274,7 @@ groups:
             ) and on (cluster, service) (chinthe_service_up or chinthe_outage)
           )
             or group by (cluster, node, vip) (
-              label_replace(chinthe_node_problems{kind=~"path_fails|path_avoided"}, "vip", "$1", "subject", "(.+)")
+              label_replace(chinthe_node_problems{kind="path_fails"}, "vip", "$1", "subject", "(.+)")
                 and on (cluster, vip) chinthe_vip_active
             )
         for: 2m

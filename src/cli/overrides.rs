@@ -28,8 +28,13 @@ const COUNT_DELAY: Duration = Duration::from_secs(4);
 
 /// Sets `drain` or `maint`. For a node, also reports the connections that remain on it.
 pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(), ErrorReport> {
-    set_state(state, &arguments.state, arguments.force)?;
     let (target, _) = admin_target::target_with_token(&arguments.state.common.node)?;
+    // A node's mark ends when it gets the VIP, so only the status from before the drain shows it.
+    let before = match arguments.state.node {
+        Some(_) => admin::fetch_status(&target).ok(),
+        None => None,
+    };
+    set_state(state, &arguments.state, arguments.force)?;
     let Some(node) = &arguments.state.node else {
         let (_, status) = admin::fetch_status(&target)?;
         let name = arguments.state.backend.as_deref().unwrap_or_default();
@@ -39,6 +44,9 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
         }
         return Ok(());
     };
+    if let Some((_, status)) = before {
+        warn_of_marked_spares(&status, node);
+    }
     report_connections(&target, node, arguments.wait)?;
     let (_, status) = admin::fetch_status(&target)?;
     let missing = status
@@ -52,6 +60,34 @@ pub(super) fn drain(state: AdminState, arguments: &DrainArguments) -> Result<(),
         ));
     }
     Ok(())
+}
+
+/// Warns of each VIP whose next node after the drain of `drained` has failed the path checks in its
+/// last hold.
+fn warn_of_marked_spares(status: &Status, drained: &str) {
+    for vip in &status.vips {
+        let others = vip.candidates.iter().filter(|candidate| {
+            candidate.eligible
+                && candidate.node != drained
+                && Some(&candidate.node) != vip.holder.as_ref()
+        });
+        let next = others.min_by_key(|one| one.explanation.as_ref().map(|one| one.place));
+        let Some(next) = next.map(|candidate| &candidate.node) else {
+            continue;
+        };
+        let is_marked = status.reports().any(|problem| {
+            problem.kind == ProblemKind::PathAvoided
+                && problem.subject.to_string() == vip.name
+                && problem.nodes.contains(next)
+        });
+        if is_marked {
+            let vip = &vip.name;
+            print_error(&format!(
+                "warning: `{next}` is the next node for `{vip}`, but other nodes could not reach the services through it when it last held the VIP\n\
+                 hint: check with `chinthe status` that `{vip}` is served before you switch `{drained}` off; `chinthe ready --node {drained}` ends the drain\n"
+            ));
+        }
+    }
 }
 
 /// Returns when no node has a connection to the drained backends `SERVICE/BACKEND`.

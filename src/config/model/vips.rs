@@ -152,6 +152,7 @@ impl Vip {
             probe_method: self.probe,
             track: track.collect(),
             leader: self.leader.as_deref().map(vip_id),
+            follows_primary: self.follows_primary,
             has_notify: !self.notify.is_empty(),
             services: self.services.clone(),
             path_check: self.path_check_settings(),

@@ -39,8 +39,6 @@ const HOLDER_INTERVAL: Duration = Duration::from_secs(60);
 /// The most path checks of one kind that begin in the same second. With more, they are delayed and
 /// their interval grows.
 const CHECKS_PER_SECOND: usize = 20;
-/// The time after which the restarted checks have their results.
-const ROUND_TIME: Duration = Duration::from_secs(3);
 /// The plan is made again after each change, and at this interval: members fall silent without an
 /// event.
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +49,6 @@ pub(super) struct PathPlan {
     /// Increases when checks through a VIP begin to fail, and when a port closes later while they
     /// fail. That restarts the checks of the nodes' own addresses; see [`Way::Node`].
     round: u64,
-    round_began_at: Time,
     /// The failing checks through VIPs, of all nodes.
     failures: BTreeSet<(MemberId, PortId)>,
     /// The closed ports at the own addresses of all nodes.
@@ -88,13 +85,8 @@ impl PathPlan {
             .chain([&paths.abilities])
             .map(Abilities::count_closed_ports)
             .sum();
-        // The other nodes' results can be older than a failure that the round has not found.
-        let has_late_failure = closed_ports > self.closed_ports
-            && !failures.is_empty()
-            && now.since(self.round_began_at) > ROUND_TIME;
-        if has_late_failure || !failures.is_subset(&self.failures) {
+        if !failures.is_subset(&self.failures) {
             self.round += 1;
-            self.round_began_at = now;
         }
         self.failures = failures;
         self.has_repair = std::mem::replace(&mut self.closed_ports, closed_ports) > closed_ports;

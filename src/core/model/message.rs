@@ -371,7 +371,7 @@ pub struct HandOverRefusal {
     pub candidate: MemberId,
     /// Why the holder keeps the VIP.
     pub reason: Reason,
-    /// The remaining seconds of `preempt_delay` or the back-off, rounded up. 0 for other reasons.
+    /// The remaining seconds of `preempt_delay` or of a back-off, rounded up. 0 for other reasons.
     pub seconds: u16,
 }
 

@@ -63,6 +63,8 @@ pub enum Reason {
     /// The holder has lost the backends of a service. The node reaches them, but has had failed or late
     /// checks of them, so the difference has to last for a minute.
     Unsteady,
+    /// The node has failed the path checks again when it was tried, and the next try waits.
+    FailedTry,
 }
 
 impl Reason {

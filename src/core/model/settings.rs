@@ -237,6 +237,8 @@ pub struct VipSettings {
     pub leader: Option<VipId>,
     /// Whether `notify` commands run after the VIP's transitions.
     pub has_notify: bool,
+    /// A check of the VIP or of one of its services has `passes_on = "one"`.
+    pub follows_primary: bool,
     /// The services that listen on one of the VIP's addresses.
     pub services: Vec<ServiceId>,
     /// The TCP ports of local programs that may serve on several nodes at once.

@@ -32,6 +32,8 @@ struct Losses {
     count: u32,
     /// This node's hand-overs to the member since that has last held the VIP.
     offers: u32,
+    /// How often this node has escaped to the member since that was marked.
+    tries: u32,
     latest: Time,
 }
 
@@ -59,6 +61,35 @@ impl BackOff {
         let losses = self.losses.entry(to).or_default();
         losses.offers = losses.offers.saturating_add(1);
         losses.latest = now;
+    }
+
+    /// The node that holds the VIP, or has held it last.
+    pub(super) fn last_holder(&self) -> Option<MemberId> {
+        self.last_holder
+    }
+
+    /// Records that this holder escapes to a marked member.
+    pub(super) fn record_try(&mut self, member: MemberId) {
+        let losses = self.losses.entry(member).or_default();
+        losses.tries = losses.tries.saturating_add(1);
+    }
+
+    /// Ends the count of tries for the members whose mark has ended.
+    pub(super) fn end_tries(&mut self, has_no_mark: impl Fn(MemberId) -> bool) {
+        for (id, losses) in &mut self.losses {
+            if has_no_mark(*id) {
+                losses.tries = 0;
+            }
+        }
+    }
+
+    /// When this holder may escape to a marked member. That gets one try at once. The next try waits
+    /// for the back-off: 30 s after the member has lost the VIP, and twice as long each time.
+    pub(super) fn next_try(&self, member: MemberId) -> Time {
+        match self.losses.get(&member) {
+            Some(losses) if losses.tries > 0 => losses.latest + doubled(FIRST_DELAY, losses.tries),
+            _ => Time::ZERO,
+        }
     }
 
     /// Removes old counts, and those of all members except the ones that `keep` selects.

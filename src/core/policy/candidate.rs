@@ -17,7 +17,7 @@ use super::ports::RESTART_TIME;
 use super::priority::{
     Candidacy, Contribution, base_of_destination, contribution, effective_priority,
 };
-use super::standings::Standing;
+use super::standings::{Lead, Standing};
 use crate::election::{self, Own, Rank};
 use crate::event::Output;
 use crate::members::{Advertising, Member};
@@ -271,6 +271,11 @@ impl Candidate {
             !matches!(cause, Some(Cause::Drain | Cause::Shutdown))
         };
         self.back_off.retain(is_in_service, now);
+        // A holder has no mark during its try, so only the advertisement of a backup counts.
+        self.back_off.end_tries(|id| {
+            let vip = members.advertised(id, self.settings.id);
+            vip.is_some_and(|vip| vip.state == VipState::Backup && !vip.is_marked)
+        });
     }
 
     /// The indicators in which this node and a member differ.
@@ -474,13 +479,20 @@ impl Candidate {
 
     pub(crate) fn begin_hold(&mut self) {
         self.standings.clear();
-        self.path.begin_hold();
+        let is_try = self.fitness.hidden_faults > 0;
+        let tried_by = self.back_off.last_holder().filter(|_| is_try);
+        self.path.begin_hold(tried_by);
     }
 
     /// Records that this holder hands the VIP to a node. A missing listener leaves a mark, because a
     /// backup may be unable to measure it.
     pub(crate) fn record_hand_over(&mut self, to: MemberId, context: &Context<'_>) {
         self.back_off.record_hand_over(to, context.now);
+        let successor = context.members.advertised(to, self.settings.id);
+        let is_marked = successor.is_some_and(|vip| vip.fitness.hidden_faults > 0);
+        if is_marked && matches!(self.lead(to), Lead::Escape(_)) {
+            self.back_off.record_try(to);
+        }
         for indicator in &self.disadvantage.indicators {
             if let Indicator::Listener(address) = indicator {
                 self.path.marks.add_missing_listener(*address);

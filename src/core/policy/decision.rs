@@ -48,6 +48,9 @@ pub(crate) fn decide(
     if let Some(decision) = choice.escape() {
         return decision;
     }
+    if let Some(decision) = choice.end_failed_try() {
+        return decision;
+    }
     if let Some(decision) = choice.move_speculatively() {
         return decision;
     }
@@ -111,7 +114,7 @@ impl<'a> Choice<'a> {
     fn escape(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
         let next = self.best(|other| {
-            self.cause_of_escape(other).is_some() && self.why_not_ready(other).is_none()
+            self.cause_of_escape(other).is_some() && self.why_escape_waits(other).is_none()
         })?;
         // The proof of a still better node is usually only a moment behind. Without this wait the VIP
         // would move twice.
@@ -133,6 +136,44 @@ impl<'a> Choice<'a> {
             Lead::Escape(None) if other.vip.fitness.preempts => Some(cause_of_preemption(other)),
             Lead::Escape(None) | Lead::Ahead | Lead::Equal | Lead::Behind => None,
         }
+    }
+
+    /// Why the escape to a better candidate doesn't happen now; `None` if it does.
+    fn why_escape_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
+        let is_marked = other.vip.fitness.hidden_faults > 0;
+        if is_marked && self.context.now < self.own.back_off.next_try(other.id) {
+            return Some(Reason::FailedTry);
+        }
+        self.why_not_ready(other)
+    }
+
+    /// The end of a *failed try*: this node got the VIP despite its mark, and its path checks fail
+    /// again. The VIP goes back at once to the node that served clients, despite that node's fault.
+    fn end_failed_try(&self) -> Option<Decision> {
+        let id = self.own.path.holder_before_failed_try()?;
+        let previous = self.best(|other| other.id == id)?;
+        if self.own.priority() == ADDRESS_OWNER || !self.can_serve_clients(&previous) {
+            return None;
+        }
+        Some(match self.why_not_ready(&previous) {
+            Some(reason) => self.refuse(&previous, reason),
+            None => hand_over(&previous, Cause::PathFailed),
+        })
+    }
+
+    /// Whether a former holder has a checked port without a fault and without a mark, and is no replica.
+    fn can_serve_clients(&self, other: &Advertising<'_>) -> bool {
+        let indicators = &self.own.indicators;
+        if indicators.follows_primary && self.compare(other).theirs.has_failed_check {
+            return false;
+        }
+        let faultless = indicators.ports.iter().filter(|port| {
+            port.has_path_checks()
+                && !port.fails_on(other.member)
+                && !port.lacks_backend_on(other.member)
+        });
+        // The node advertises only how many such ports are marked.
+        faultless.count() > other.vip.fitness.hidden_faults.into()
     }
 
     /// The *speculative move*: no checked port answers, and no client is served. The VIP goes to a
@@ -268,11 +309,12 @@ impl<'a> Choice<'a> {
             return Decision::Keep(None);
         };
         let own_rank = self.own.rank(self.context);
-        if Rank::of(&waiting).compare_merit(own_rank).is_le() {
+        let is_proven = self.cause_of_escape(&waiting).is_some();
+        if !is_proven && Rank::of(&waiting).compare_merit(own_rank).is_le() {
             // The proof would move nothing.
             return Decision::Keep(None);
         }
-        let reason = if let Some(reason) = self.why_not_ready(&waiting) {
+        let reason = if let Some(reason) = self.why_escape_waits(&waiting) {
             reason
         } else if self.compare(&waiting).awaits_minute {
             Reason::Unsteady
@@ -302,6 +344,9 @@ impl<'a> Choice<'a> {
         let now = self.context.now;
         let seconds = match self.own.delay_of_return(other, now) {
             Some(delay) if delay.reason == reason => delay.until.since(now).as_secs() + 1,
+            _ if reason == Reason::FailedTry => {
+                self.own.back_off.next_try(other.id).since(now).as_secs() + 1
+            }
             _ => 0,
         };
         Decision::Keep(Some(HandOverRefusal {

@@ -61,6 +61,14 @@ impl Port {
         let mut indicators = self.indicators().into_iter();
         indicators.any(|one| Streak::of(member, one.id()).is_some_and(Streak::fails))
     }
+
+    /// Whether a member advertises that the port's service has no usable backend.
+    pub(super) fn lacks_backend_on(&self, member: &Member) -> bool {
+        let Some(service) = self.service else {
+            return false;
+        };
+        Streak::of(member, Indicator::Service(service).id()).is_some_and(Streak::fails)
+    }
 }
 
 /// The indicators of one VIP, or of all VIPs of a group.
@@ -72,6 +80,8 @@ pub(crate) struct VipIndicators {
     /// A `notify` command or a router has to act before clients arrive at a new holder.
     pub(super) moves_externally: bool,
     pub(super) has_notify: bool,
+    /// A check has `passes_on = "one"`, so only the node with the primary can serve.
+    pub(super) follows_primary: bool,
 }
 
 impl VipIndicators {
@@ -103,6 +113,7 @@ impl VipIndicators {
     fn add_vip(&mut self, vip: &VipSettings) {
         self.addresses.extend(&vip.addresses);
         self.has_notify |= vip.has_notify;
+        self.follows_primary |= vip.follows_primary;
         self.moves_externally |= vip.has_notify || vip.is_routed;
         self.add([Indicator::Gateway(vip.id)]);
         self.add(vip.services.iter().copied().map(Indicator::Service));

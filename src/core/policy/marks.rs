@@ -34,10 +34,6 @@ impl Marks {
         self.0.entry(port).or_default().lacks_listener = true;
     }
 
-    pub(super) fn remove(&mut self, port: PortId) {
-        self.0.remove(&port);
-    }
-
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }

@@ -114,7 +114,8 @@ impl<'a> NodeOrder<'a> {
     /// Whether the VIP would be served as well as now if the nodes in `without` were switched off.
     ///
     /// The *spare* is the next node in the order. It counts if it has the holder's file, and no fault
-    /// and no failed tracked check that the holder doesn't have.
+    /// and no failed tracked check that the holder doesn't have. A spare whose only flaw is a mark
+    /// counts.
     pub fn would_serve(&self, vip: VipId, without: &[MemberId]) -> Result<(), Shortage> {
         let next = self.next(vip, without)?;
         let Some(holder) = self.holder(vip) else {
@@ -126,8 +127,7 @@ impl<'a> NodeOrder<'a> {
         // Being full is no fault and moves no VIP, but such a node can't take further clients.
         let is_worse = fitness.has_extra_fault
             || fitness.has_extra_failed_check
-            || next.vip.is_full && !holder.vip.is_full
-            || fitness.hidden_faults > 0 && !holder.vip.is_marked;
+            || next.vip.is_full && !holder.vip.is_full;
         let is_better = |node: Eligible<'_>| ShareRank::of(node.vip) > ShareRank::of(next.vip);
         if next.node.config != holder.node.config {
             Err(Shortage::OtherFile)
@@ -381,15 +381,20 @@ mod tests {
     }
 
     #[test]
+    fn a_node_whose_only_flaw_is_a_mark_is_a_spare() {
+        let result = without_holder(|nodes| {
+            nodes[NEXT].vips[0].fitness.hidden_faults = 1;
+            nodes[LAST].vips[0].fitness.hidden_faults = 2;
+        });
+        assert_eq!(result, Ok(()));
+    }
+
+    #[test]
     fn the_next_node_is_no_spare_with_a_fault_a_failed_check_a_full_port_or_another_file() {
         let results = |node: usize| {
             [
                 without_holder(|nodes| nodes[node].vips[0].fitness.has_extra_fault = true),
                 without_holder(|nodes| nodes[node].vips[0].fitness.has_extra_failed_check = true),
-                without_holder(|nodes| {
-                    nodes[node].vips[0].fitness.hidden_faults = 1;
-                    nodes[LAST].vips[0].fitness.hidden_faults = 2;
-                }),
                 without_holder(|nodes| {
                     nodes[HOLDER].vips[0].serves = true;
                     nodes[node].vips[0].failed_checks = 1;
@@ -401,9 +406,9 @@ mod tests {
         let worse = Err(Shortage::OnlyWorseNodes);
         assert_eq!(
             results(NEXT),
-            [worse, worse, worse, worse, worse, Err(Shortage::OtherFile)]
+            [worse, worse, worse, worse, Err(Shortage::OtherFile)]
         );
-        assert_eq!(results(LAST), [Ok(()); 6]);
+        assert_eq!(results(LAST), [Ok(()); 5]);
         let fill = |node: &mut Advertisement| node.vips[0].is_full = true;
         assert_eq!(
             without_holder(|nodes| nodes.iter_mut().for_each(fill)),

@@ -12,7 +12,8 @@ use super::marks::Marks;
 use super::ports::{self, GRACE, PortState, ThroughVip};
 use crate::election;
 use crate::model::{
-    Holder, Indicator, IndicatorId, ListenerState, Time, Verdict, VipId, VipSettings, wildcard,
+    Holder, Indicator, IndicatorId, ListenerState, MemberId, Time, Verdict, VipId, VipSettings,
+    wildcard,
 };
 use crate::node::{Context, Sample};
 use crate::paths::HoldResult;
@@ -71,6 +72,8 @@ pub(crate) struct PathPolicy {
     pub(crate) has_answered: bool,
     /// The checks of this node's present hold have passed.
     has_passed: bool,
+    /// The holder before this one, if this node was marked when it got the VIP.
+    tried_by: Option<MemberId>,
     #[serde(skip)]
     reachability: Reachability,
     /// Where the holder's programs bind only the VIP. A backup may be unable to do that.
@@ -95,7 +98,6 @@ impl PathPolicy {
             self.mark_failing_ports(vip, indicators, context);
             self.samples_of_holder(vip, indicators, context)
         } else {
-            self.end_shared_marks(vip.id, indicators, context);
             self.samples_of_backup(vip, indicators, context)
         }
     }
@@ -307,31 +309,6 @@ impl PathPolicy {
         }
     }
 
-    /// Ends a backup's mark of a port when a holder that serves other ports has the same unexplained
-    /// failure.
-    fn end_shared_marks(&mut self, vip: VipId, indicators: &VipIndicators, context: &Context<'_>) {
-        let Context {
-            now, members, node, ..
-        } = *context;
-        let Some(holder) = election::holder(members, vip, now) else {
-            return;
-        };
-        let hold = Holder {
-            member: holder.id,
-            term: holder.vip.term,
-        };
-        // While a holder serves nothing, the marks record which nodes have been tried.
-        if !holder.vip.is_marked || !self.may_serve(vip, hold, context) {
-            return;
-        }
-        for port in &indicators.ports {
-            let mut failures = node.paths.failed_checks(members, now);
-            if !port.fails_on(holder.member) && failures.any(|one| one == (holder.id, port.id)) {
-                self.marks.remove(port.id);
-            }
-        }
-    }
-
     /// The results of this node's checks of a hold; `None` if it doesn't check that one.
     pub(crate) fn result_of(&self, hold: Option<Holder>) -> Option<HoldResult> {
         self.view.filter(|view| Some(view.hold) == hold)
@@ -356,8 +333,18 @@ impl PathPolicy {
         self.marks.missing_listeners(indicators)
     }
 
-    /// Ends the marks, because this node is tried again.
-    pub(super) fn begin_hold(&mut self) {
+    /// The previous holder, if this node got the VIP despite a mark and its path checks fail again.
+    pub(super) fn holder_before_failed_try(&self) -> Option<MemberId> {
+        if self.has_passed || !self.is_marked() {
+            return None;
+        }
+        self.tried_by
+    }
+
+    /// Ends the marks, because this node is tried again. `tried_by` is the previous holder if this
+    /// node was marked.
+    pub(super) fn begin_hold(&mut self, tried_by: Option<MemberId>) {
+        self.tried_by = tried_by;
         self.marks.clear();
         self.explained_by = None;
         self.has_passed = false;

@@ -65,16 +65,32 @@ impl Candidate {
             effective_priority: self.priority_with(comparison.unproven_points, context),
             ..self.rank(context)
         };
-        let hidden_faults = other.vip.fitness.hidden_faults;
-        let theirs = Rank {
-            faults: Reverse(comparison.theirs.faults.saturating_add(hidden_faults)),
+        let failure = comparison.first_proven_failure();
+        let mut theirs = Rank {
+            faults: Reverse(comparison.theirs.faults),
             ..Rank::of(other)
         };
-        let theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
+        if failure.is_none() {
+            // A mark prevents a return. But history never outweighs a measurement, so a mark keeps
+            // no VIP on a holder that has a fault or fails a tracked check.
+            theirs.faults.0 = theirs
+                .faults
+                .0
+                .saturating_add(other.vip.fitness.hidden_faults);
+        }
+        theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
+        if self.indicators.follows_primary
+            && !comparison.proven_checks.is_empty()
+            && own.has_fewer_faults_than(theirs)
+        {
+            // With `passes_on = "one"` the priority decides in both directions: fewer faults keep no
+            // VIP on a replica.
+            theirs.faults = own.faults;
+        }
         match theirs.compare_merit(own) {
             Ordering::Less => Lead::Behind,
             Ordering::Equal => Lead::Equal,
-            Ordering::Greater => match comparison.first_proven_failure() {
+            Ordering::Greater => match failure {
                 None => Lead::Ahead,
                 Some(failure) if theirs.has_fewer_faults_than(own) => {
                     Lead::Escape(Some(failure.cause()))

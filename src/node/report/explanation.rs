@@ -424,6 +424,7 @@ fn reason_text(
         }
         Reason::AwaitsProof => format!("`{name}` has a fault, but keeps the VIP until a test shows that this node doesn't have the same fault"),
         Reason::Unsteady => format!("`{name}` has no usable backend, but health checks have failed or been late on this node, too, in the last 5 minutes; it takes over if the difference lasts for a minute"),
+        Reason::FailedTry => format!("its path checks failed again when it last replaced `{name}`; it is tried again in {seconds} s"),
         Reason::NoProof => format!("it can't be tested for the fault of `{name}`, and may have it, too, so a move might not help"),
         Reason::PortUnchecked => "it waits until another node has tested that its ports are open".into(),
         Reason::BackOff => {

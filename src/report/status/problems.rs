@@ -248,7 +248,7 @@ problems! {
     ClocksDiffer(member: String, difference: Duration) "clocks_differ" Degraded Cluster after 3 s:
         "The clocks of two nodes differ."
         => cluster::clocks_differ;
-    PathAvoided(vip: String) "path_avoided" Degraded Node after 0 s:
+    PathAvoided(vip: String) "path_avoided" Note Node after 0 s:
         "A node doesn't take a VIP back, because other nodes could not reach the services through it."
         => path::path_avoided;
     NoSpare(vips: Excerpt<String>, missing: MissingSpare) "no_spare" Degraded Cluster after 1 s:

@@ -232,14 +232,26 @@ fn another_node_is_tried_only_when_the_last_old_client_is_no_longer_served(
     lab.wait_for("the speculative move to ha2", WAIT_TIMEOUT * 2, || {
         cluster::has_vip(ha2.machine())
     })?;
-    await_problem(
+    await_listed(
         &lab,
         "ha1",
         "path_avoided",
         &["`vi_1` does not return to `ha1`"],
     )?;
     accept_packets(ha1.machine())?;
-    ha1.command().args(["move", "vi_1", "ha1"]).succeed()?;
+    // A spare whose only flaw is a mark is a note, and a drain to it succeeds with a warning.
+    lab.wait_for("a status without problems", WAIT_TIMEOUT, || {
+        ha1.command().arg("status").succeed().is_ok()
+    })?;
+    let output = ha1
+        .command()
+        .args(["drain", "--node", "ha2"])
+        .exit_with(&[0])?;
+    assert!(
+        output.contains("warning: `ha1` is the next node"),
+        "{output}"
+    );
+    ha1.command().args(["ready", "--node", "ha2"]).succeed()?;
     await_none(&lab, &["ha1", "ha2"])
 }
 

@@ -51,6 +51,8 @@ pub(super) struct Moment<'a> {
     /// The nodes and ports that have failed in a hold, and are closed at all own addresses. The mark
     /// of such a port counts, and the closed port of another node doesn't.
     blind_marks: Vec<(usize, Indicator)>,
+    /// The nodes that have failed at a port in a hold, and have shown no repair since.
+    marked: Vec<usize>,
     /// For each node: whether it can hold the VIPs; `None` if that is unsure.
     eligible: Vec<Option<bool>>,
 }
@@ -160,6 +162,7 @@ impl<'a> Evidence<'a> {
             holder: facts.holders[self.group.vips[0]],
             readings: Vec::new(),
             blind_marks: Vec::new(),
+            marked: Vec::new(),
             eligible: (0..self.setup.nodes)
                 .map(|node| self.eligibility(facts, node))
                 .collect(),
@@ -171,6 +174,9 @@ impl<'a> Evidence<'a> {
             });
             let readings = readings.collect();
             moment.readings.push(readings);
+            if histories.iter().any(|history| history.has_failed_as_holder) {
+                moment.marked.push(node);
+            }
             for (port, history) in histories.iter().enumerate() {
                 let indicator = Indicator::Port(port);
                 let is_open = |other| moment.is_eligible(other) && facts.passes(other, indicator);
@@ -339,6 +345,12 @@ impl<'a> Evidence<'a> {
     fn may_be_unsteady(&self, node: usize, port: usize, now: usize) -> bool {
         let mut moments = self.last(UNSTEADY_TIME + self.settling_time, now).iter();
         moments.any(|moment| moment.facts.has_backend_trouble(node, port))
+    }
+
+    /// Whether a node may have had a mark just before the moment `now`.
+    pub(super) fn may_be_marked(&self, node: usize, now: usize) -> bool {
+        let mut earlier = self.recent(now - 1).iter();
+        earlier.any(|moment| moment.marked.contains(&node))
     }
 
     /// Whether backends of the VIP have been unreliable lately.

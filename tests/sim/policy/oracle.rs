@@ -2,7 +2,7 @@
 //!
 //! | property | promise |
 //! |---|---|
-//! | rescue | A holder that fails an indicator leaves within the detection time if a better node passes it. A VIP that serves nothing reaches a working node within one back-off per node. |
+//! | rescue | A holder that fails an indicator leaves within the detection time if a better node passes it, also a marked one. A VIP that serves nothing reaches a working node within one back-off per node. |
 //! | no harm | No hand-over goes to a node with more known faults than another candidate. |
 //! | reason | A VIP leaves an eligible holder only for a better node, or for a speculative move while it serves nothing. So shared faults, also by chance, full ports and the faults of other VIPs move nothing. |
 //! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file. No VIP wanders. |
@@ -51,6 +51,8 @@ struct Move {
     from: usize,
     to: usize,
     is_commanded: bool,
+    /// The destination may have had a mark.
+    is_try: bool,
 }
 
 struct Oracle<'a> {
@@ -64,6 +66,8 @@ struct Oracle<'a> {
     better_since: Vec<Option<Time>>,
     /// For each node: since when it would serve, while the holders serve nothing.
     needed_since: Vec<Option<Time>>,
+    /// For each node: since when only its mark has spoken against an escape to it.
+    untried_since: Vec<Option<Time>>,
     /// The moments at which a condition or a `move` has changed.
     changes: Vec<usize>,
     moved_at_onset: Option<Time>,
@@ -85,6 +89,7 @@ pub(super) fn first_finding(setup: &Setup, record: &Record) -> Option<(Time, Str
             last_holder: None,
             better_since: vec![None; setup.nodes],
             needed_since: vec![None; setup.nodes],
+            untried_since: vec![None; setup.nodes],
             changes: vec![0],
             moved_at_onset: None,
         };
@@ -134,6 +139,7 @@ impl Oracle<'_> {
         {
             self.check_move(from, holder, now)?;
             self.better_since.fill(None);
+            self.untried_since.fill(None);
         }
         self.check_speculative_moves(holder, now)?;
         if !is_steady {
@@ -150,7 +156,57 @@ impl Oracle<'_> {
             require!(has_followed, "convergence: VIP {vip} is not with its group");
         }
         let mut others = (0..self.setup.nodes).filter(|node| *node != holder);
-        others.try_for_each(|node| self.check_stay(holder, node, now))
+        others.try_for_each(|node| {
+            self.check_stay(holder, node, now)?;
+            self.check_try(holder, node, now)
+        })
+    }
+
+    /// Checks that the mark of a repaired node keeps no VIP on a failing holder.
+    fn check_try(&mut self, holder: usize, node: usize, now: usize) -> Verdict {
+        let evidence = self.evidence;
+        let at = evidence.moments[now].at;
+        let mut recent = evidence.recent(now).iter();
+        let is_repaired = recent.all(|moment| moment.facts.conditions[node].is_empty());
+        let mut failures = evidence.failures(Surely, node, holder, now);
+        failures
+            .challenger
+            .retain(|one| !evidence.is_hidden(*one, node, now));
+        let is_higher = failures.lead() >= 0
+            && self.preempts(node)
+            && self
+                .destinations(now)
+                .all(|to| self.outranks(node, holder, &failures, to));
+        let is_owed = is_repaired
+            && evidence.is_surely_eligible(node, now)
+            && !self.is_owner(holder)
+            && self.setup.shows_open_ports()
+            && failures.only_on_holder().next().is_some()
+            && (failures.is_challenger_healthier() || is_higher);
+        let waited = duration_of(is_owed, &mut self.untried_since[node], at);
+        let tries = self.moves.iter().filter(|one| one.to == node && one.is_try);
+        let back_off = match tries.count() {
+            0 => Duration::ZERO,
+            count => doubled_back_off(count - 1),
+        };
+        require!(
+            waited <= back_off + evidence.settling_time,
+            "rescue: the marked node {node} was not tried for {waited:?}"
+        );
+        Ok(())
+    }
+
+    /// Whether a move ends a try, because the tried node has a broken port again.
+    fn ends_failed_try(&self, from: usize, to: usize, now: usize) -> bool {
+        let Some(last) = self.moves.last() else {
+            return false;
+        };
+        let mut recent = self.evidence.recent(now).iter();
+        let has_broken_port = recent.any(|moment| {
+            self.ports()
+                .any(|port| !moment.facts.shows_service(from, port, self.setup))
+        });
+        last.is_try && last.from == to && has_broken_port
     }
 
     /// Checks that the holder may still keep the VIP from `node`.
@@ -227,7 +283,9 @@ impl Oracle<'_> {
             .recent(now)
             .iter()
             .any(|moment| !self.serves(moment, from));
-        let is_speculative = serves_nothing && !failures.is_replica;
+        let ends_failed_try = self.ends_failed_try(from, to, now);
+        let is_speculative = serves_nothing && !failures.is_replica || ends_failed_try;
+        let is_try = self.evidence.may_be_marked(to, now);
         // The chosen successor may have just lost its power. An election follows then.
         let before = self.record.facts_at(at - self.setup.interval * 2);
         let is_off = |node| {
@@ -247,14 +305,17 @@ impl Oracle<'_> {
         } else if is_return && !self.is_owner(to) {
             self.check_return(from, to, now)?;
         }
-        self.check_harm(from, to, now)?;
-        self.check_wandering(to, is_speculative, now)?;
+        if !ends_failed_try {
+            self.check_harm(from, to, now)?;
+            self.check_wandering(to, is_speculative || is_try && is_escape, now)?;
+        }
         self.check_forecast(from, to, now)?;
         self.moves.push(Move {
             at,
             from,
             to,
             is_commanded: self.is_commanded(now),
+            is_try,
         });
         Ok(())
     }
@@ -317,7 +378,7 @@ impl Oracle<'_> {
         Ok(())
     }
 
-    /// While nothing changes, only a further round of speculative moves brings the VIP to a node again.
+    /// While nothing changes, only a further try or round of speculative moves brings the VIP to a node again.
     fn check_wandering(&self, to: usize, is_speculative: bool, now: usize) -> Verdict {
         let settled_at = self.changed_at(0) + self.evidence.settling_time;
         let earlier = self

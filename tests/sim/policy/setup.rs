@@ -36,6 +36,8 @@ pub(super) struct Setup {
     pub(super) has_clients: bool,
     /// Only weighted checks fail, and no option delays a move. keepalived can do the same.
     pub(super) is_plain_vrrp: bool,
+    /// The checks have `passes_on = "one"`.
+    pub(super) follows_primary: bool,
     /// `None` if no backend is ever unreliable.
     pub(super) chance: Option<Chance>,
     /// For each node: how much longer its messages take, in each direction.
@@ -178,6 +180,7 @@ impl Setup {
         let mut setup = Self {
             nodes,
             chance: None,
+            follows_primary: false,
             latencies: vec![Duration::ZERO; nodes],
             interval: milliseconds(interval),
             groups: Vec::new(),
@@ -399,6 +402,7 @@ impl Setup {
             path_check: path_check(listen.collect()),
             local_ports,
             drain_timeout: seconds(300),
+            follows_primary: self.follows_primary,
             is_all_active: false,
             checks_spreading: false,
             spreads_by_source: false,
