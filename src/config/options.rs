@@ -431,7 +431,7 @@ settings! {
     VIP_NOTIFY_STOP: Vec<String> = "vip.notify_stop", Kind::NonEmpty(&Kind::Text), Commented("[\"/usr/local/bin/on-stop\"]"), Reload,
         "A command that runs instead of `notify_fault` when a holder or backup stops.";
     VIP_NOTIFY_TIMEOUT: Duration = "vip.notify_timeout", INTERVAL, Default("\"60s\""), Reload,
-        "Each notify command is killed after this time.";
+        "Each notify command is killed after this time. A program that it starts has as long to listen at `local_ports`.";
     VIP_VRRP: Table = "vip.vrrp", Kind::Inline, Commented(""), Reload,
         "For a migration with `chinthe adopt`: the virtual router of keepalived that has this address. The holder sends VRRP advertisements with priority 255 for it, so that keepalived stays BACKUP. Remove it when keepalived is stopped on all nodes.";
     VIP_VRRP_VRID: u8 = "vip.vrrp.vrid", Kind::Integer(1, 255), Required("101"), Reload,

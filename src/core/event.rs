@@ -121,6 +121,8 @@ pub enum Input {
     /// The bulk syncs of kernel-forwarded connections have changed their state. `None` without a
     /// service that the kernel forwards.
     Transfers(Option<Transfers>),
+    /// The `notify` commands for the present state of a VIP have ended.
+    Notified { vip: VipId, has_failed: bool },
     /// A client's connect to a backend takes much longer than usual.
     ConnectOverdue {
         backend: BackendId,

@@ -174,6 +174,10 @@ impl Values<'_> {
                 target: self.target(core)?,
                 entry: self.read()?,
             },
+            Kind::Notified => Input::Notified {
+                vip,
+                has_failed: self.read()?,
+            },
             Kind::Synced => Input::Synced,
             Kind::Transfers => Input::Transfers(self.read()?),
             Kind::Listening => Input::Listening {

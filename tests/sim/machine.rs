@@ -117,7 +117,6 @@ impl Common {
             is_all_active: false,
             grouped: false,
             has_notify: false,
-            follows_primary: false,
             placement: Placement::Address,
             // In scripted tests nodes come and go all the time.
             damped: false,
@@ -469,6 +468,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         track: track.clone(),
         leader: common.grouped.then(|| vip_id(0)),
         has_notify: common.has_notify,
+        notify_timeout: Duration::from_secs(60),
         follows_primary: false,
         is_all_active: common.is_all_active,
         spreads_by_source: false,

@@ -154,6 +154,7 @@ impl Vip {
             leader: self.leader.as_deref().map(vip_id),
             follows_primary: self.follows_primary,
             has_notify: !self.notify.is_empty(),
+            notify_timeout: self.notify.timeout,
             services: self.services.clone(),
             path_check: self.path_check_settings(),
             local_ports: self.local_ports.iter().copied().collect(),

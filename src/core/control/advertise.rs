@@ -390,6 +390,7 @@ mod tests {
                     probe_method: ProbeMethod::Arp,
                     leader: None,
                     has_notify: false,
+                    notify_timeout: Duration::from_secs(60),
                     follows_primary: false,
                     drain_timeout: Duration::from_secs(3600),
                     is_all_active: false,

@@ -277,6 +277,7 @@ impl Core {
                 effects.publish_change();
                 self.with_vip(vip, now, |vip, _| vip.candidate.reaches_gateway = answers);
             }
+            Input::Notified { vip, has_failed } => self.record_notify(vip, has_failed, now),
             Input::PathChecked { number, outcome } => {
                 effects.revision += 1;
                 node.paths.record(number, outcome);
@@ -460,6 +461,15 @@ impl Core {
                 node.services.record_run(check, number == 0, now, effects);
             }
             other => debug_assert!(false, "{other:?} is not about health"),
+        }
+    }
+
+    /// The leader of a group has the state of all its programs.
+    fn record_notify(&mut self, vip: VipId, has_failed: bool, now: Time) {
+        if let Some(leader) = self.vip(vip).map(|vip| vip.settings().elected_as()) {
+            self.with_vip(leader, now, |leader, _| {
+                leader.candidate.path.record_notify(vip, has_failed);
+            });
         }
     }
 
@@ -879,15 +889,16 @@ impl Core {
             .is_some_and(|vip| vip.election.is_address_answered())
     }
 
-    /// Whether this node holds a VIP, and all path checks of it or of its group fail.
-    pub fn fails_path_checks(&self, vip: VipId) -> bool {
+    /// Whether this node holds a VIP, the path checks of it or of its group fail, and no starting program
+    /// explains that.
+    pub(crate) fn needs_repeated_notify(&self, vip: VipId, now: Time) -> bool {
         let leader = self
             .vip(vip)
             .filter(|vip| vip.is_holding())
             .map(|own| own.settings().leader.unwrap_or(vip));
         leader
             .and_then(|leader| self.vip(leader))
-            .is_some_and(|vip| vip.candidate.path.is_failing())
+            .is_some_and(|vip| vip.candidate.path.needs_repeated_notify(now))
     }
 
     /// This node's path checks.

@@ -6,7 +6,7 @@
 //! | a transition | at once |
 //! | they have failed | again after 1 s, 2 s, 4 s and so on, up to a minute |
 //! | another node has held the VIP, too | again on the holder, when the commands of that node have ended |
-//! | the path checks of the holder fail | again at once, then with pauses that grow up to an hour |
+//! | the path checks of the holder fail, and no program is still starting | again at once, then with pauses that grow up to an hour |
 //! | the node is no candidate after its start | for FAULT, as in keepalived |
 
 use std::collections::BTreeMap;
@@ -216,7 +216,7 @@ impl Runs {
             self.term = term;
             self.after_conflict = Some(now + AFTER_CONFLICT);
         }
-        if core.fails_path_checks(id) {
+        if core.needs_repeated_notify(id, now) {
             self.for_path.due_at.get_or_insert(now);
         } else {
             // The path works again. Keep the length of the pause, so that a path that fails again

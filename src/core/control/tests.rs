@@ -73,6 +73,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             probe_method: ProbeMethod::Arp,
             leader: None,
             has_notify: false,
+            notify_timeout: Duration::from_secs(60),
             follows_primary: false,
             drain_timeout: Duration::from_secs(3600),
             is_all_active: false,

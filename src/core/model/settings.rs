@@ -237,6 +237,8 @@ pub struct VipSettings {
     pub leader: Option<VipId>,
     /// Whether `notify` commands run after the VIP's transitions.
     pub has_notify: bool,
+    /// How long such a command may run, and a program that it starts may need to listen.
+    pub notify_timeout: Duration,
     /// A check of the VIP or of one of its services has `passes_on = "one"`.
     pub follows_primary: bool,
     /// The services that listen on one of the VIP's addresses.

@@ -477,11 +477,11 @@ impl Candidate {
         })
     }
 
-    pub(crate) fn begin_hold(&mut self) {
+    pub(crate) fn begin_hold(&mut self, context: &Context<'_>) {
         self.standings.clear();
         let is_try = self.fitness.hidden_faults > 0;
         let tried_by = self.back_off.last_holder().filter(|_| is_try);
-        self.path.begin_hold(tried_by);
+        self.path.begin_hold(tried_by, &self.indicators, context);
     }
 
     /// Records that this holder hands the VIP to a node. A missing listener leaves a mark, because a

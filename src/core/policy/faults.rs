@@ -80,6 +80,8 @@ pub(crate) struct VipIndicators {
     /// A `notify` command or a router has to act before clients arrive at a new holder.
     pub(super) moves_externally: bool,
     pub(super) has_notify: bool,
+    /// The longest `notify_timeout` of the VIPs that have `notify`.
+    pub(super) notify_timeout: Duration,
     /// A check has `passes_on = "one"`, so only the node with the primary can serve.
     pub(super) follows_primary: bool,
 }
@@ -112,7 +114,10 @@ impl VipIndicators {
 
     fn add_vip(&mut self, vip: &VipSettings) {
         self.addresses.extend(&vip.addresses);
-        self.has_notify |= vip.has_notify;
+        if vip.has_notify {
+            self.has_notify = true;
+            self.notify_timeout = self.notify_timeout.max(vip.notify_timeout);
+        }
         self.follows_primary |= vip.follows_primary;
         self.moves_externally |= vip.has_notify || vip.is_routed;
         self.add([Indicator::Gateway(vip.id)]);

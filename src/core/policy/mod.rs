@@ -11,7 +11,8 @@
 //! | `faults` | which indicators are faults of a VIP |
 //! | `ports` | the indicators *listener* and *port* |
 //! | `marks` | the marks of a node that has failed the path checks through the VIP |
-//! | `path` | these path checks: the holder's grace, and when marks begin and end |
+//! | `program_start` | whether a program that `notify` runs is still starting |
+//! | `path` | the path checks through the VIP: the holder's grace, and when marks begin and end |
 //! | `comparison` | the indicators in which two nodes differ, and the proof |
 //! | `back_off` | how long a node waits that has lost the VIP repeatedly |
 //! | `neighbours` | whether this node is connected to the VIP's network |
@@ -37,6 +38,7 @@ mod path;
 pub(crate) mod placement;
 mod ports;
 mod priority;
+mod program_start;
 mod standings;
 
 pub(crate) use self::candidate::{Candidate, SavedCandidate};

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::faults::{Port, VipIndicators};
 use super::marks::Marks;
 use super::ports::{self, GRACE, PortState, ThroughVip};
+use super::program_start::ProgramStart;
 use crate::election;
 use crate::model::{
     Holder, Indicator, IndicatorId, ListenerState, MemberId, Time, Verdict, VipId, VipSettings,
@@ -74,6 +75,7 @@ pub(crate) struct PathPolicy {
     has_passed: bool,
     /// The holder before this one, if this node was marked when it got the VIP.
     tried_by: Option<MemberId>,
+    program_start: ProgramStart,
     #[serde(skip)]
     reachability: Reachability,
     /// Where the holder's programs bind only the VIP. A backup may be unable to do that.
@@ -91,8 +93,12 @@ impl PathPolicy {
         context: &Context<'_>,
     ) -> Vec<Sample> {
         self.end_marks_after_repair(indicators, context);
-        self.read_checks(vip.id, term, context);
         let is_holder = term.is_some();
+        if is_holder && self.program_start.update(indicators, context) {
+            // The failed checks are from before the program listened, so the grace begins again.
+            self.reachability = Reachability::NoFailure;
+        }
+        self.read_checks(vip.id, term, context);
         self.learn_bindings(vip.id, indicators, is_holder, context);
         if is_holder {
             self.mark_failing_ports(vip, indicators, context);
@@ -319,6 +325,16 @@ impl PathPolicy {
         self.reachability.fails_since().is_some()
     }
 
+    /// Whether the path checks of this node's hold fail, and no starting program explains that.
+    pub(crate) fn needs_repeated_notify(&self, now: Time) -> bool {
+        self.is_failing() && !self.program_start.excuses_path_checks(now)
+    }
+
+    /// Records the result of the latest `notify` commands of this VIP, or of another one of its group.
+    pub(crate) fn record_notify(&mut self, vip: VipId, has_failed: bool) {
+        self.program_start.record_command(vip, has_failed);
+    }
+
     /// Whether no checked port of this node's hold answers.
     pub(crate) fn is_silent(&self) -> bool {
         self.reachability.silent_since().is_some()
@@ -343,7 +359,13 @@ impl PathPolicy {
 
     /// Ends the marks, because this node is tried again. `tried_by` is the previous holder if this
     /// node was marked.
-    pub(super) fn begin_hold(&mut self, tried_by: Option<MemberId>) {
+    pub(super) fn begin_hold(
+        &mut self,
+        tried_by: Option<MemberId>,
+        indicators: &VipIndicators,
+        context: &Context<'_>,
+    ) {
+        self.program_start = ProgramStart::begin(indicators, context);
         self.tried_by = tried_by;
         self.marks.clear();
         self.explained_by = None;
@@ -362,6 +384,9 @@ impl PathPolicy {
     pub(super) fn grace(&self, indicators: &VipIndicators) -> Duration {
         if !indicators.moves_externally {
             GRACE
+        } else if self.program_start.is_starting() {
+            // A program that `notify` starts is left to start: the VIP stays for `notify_timeout`.
+            indicators.notify_timeout
         } else if self.has_passed {
             GRACE_WITH_NOTIFY
         } else {

@@ -324,7 +324,7 @@ impl VipInstance {
                 }
                 ElectionAction::Transition(transition) => {
                     if transition.to == VipState::Active {
-                        self.candidate.begin_hold();
+                        self.candidate.begin_hold(context);
                         self.resets.record_gap();
                         self.presence = Presence::Holding;
                         self.released = None;

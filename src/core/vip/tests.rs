@@ -56,6 +56,7 @@ impl TestNode {
             probe_method: ProbeMethod::Arp,
             leader: None,
             has_notify: false,
+            notify_timeout: Duration::from_secs(60),
             follows_primary: false,
             drain_timeout: Duration::from_secs(3600),
             is_all_active: false,

@@ -136,21 +136,30 @@ impl Health {
         }
     }
 
-    pub(super) fn handle_notified(&mut self, change: &StateChange, failure: Option<NotifyFailure>) {
+    /// Records the end of `notify` commands. Returns an input for the core unless a later run has replaced them.
+    pub(super) fn handle_notified(
+        &mut self,
+        change: &StateChange,
+        failure: Option<NotifyFailure>,
+    ) -> Option<Input> {
         let vip = &change.vip.name;
         let state = change.state();
         let transition = &change.transition;
         if let Some(NotifyFailure { reason, .. }) = &failure {
             Event::NotifyFailed { vip, state, reason }.emit();
         }
-        if self
+        let has_failed = failure.is_some();
+        if !self
             .notify
-            .record_result(transition, failure.is_some(), clock::now())
+            .record_result(transition, has_failed, clock::now())
         {
-            self.notify_failures.remove(&transition.vip);
-            self.notify_failures
-                .extend(failure.map(|failure| (transition.vip, failure)));
+            return None;
         }
+        let vip = transition.vip;
+        self.notify_failures.remove(&vip);
+        self.notify_failures
+            .extend(failure.map(|failure| (vip, failure)));
+        Some(Input::Notified { vip, has_failed })
     }
 }
 

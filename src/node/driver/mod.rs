@@ -612,7 +612,7 @@ impl Driver {
                 Some(Input::FileChecked { check, number })
             }
             HealthReport::Notified { change, failure } => {
-                return self.health.handle_notified(&change, failure);
+                self.health.handle_notified(&change, failure)
             }
             HealthReport::Path { number, outcome } => {
                 // Take a snapshot now. A failed path check can move the VIP before the next regular

@@ -38,6 +38,7 @@ pub(super) struct Setup {
     pub(super) is_plain_vrrp: bool,
     /// The checks have `passes_on = "one"`.
     pub(super) follows_primary: bool,
+    pub(super) notify_timeout: Duration,
     /// `None` if no backend is ever unreliable.
     pub(super) chance: Option<Chance>,
     /// For each node: how much longer its messages take, in each direction.
@@ -180,6 +181,7 @@ impl Setup {
         let mut setup = Self {
             nodes,
             chance: None,
+            notify_timeout: seconds(30),
             follows_primary: false,
             latencies: vec![Duration::ZERO; nodes],
             interval: milliseconds(interval),
@@ -403,6 +405,7 @@ impl Setup {
             local_ports,
             drain_timeout: seconds(300),
             follows_primary: self.follows_primary,
+            notify_timeout: self.notify_timeout,
             is_all_active: false,
             checks_spreading: false,
             spreads_by_source: false,

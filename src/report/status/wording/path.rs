@@ -137,7 +137,7 @@ pub(crate) fn path_avoided(node: &str, vip: &str) -> Wording {
         ),
         &format!(
             "the log has the failed checks; after the repair, `chinthe move {vip} {node}` tries the node again. \
-             If `notify` needs more than 30 s to start the program or to move the address, first set `path_check = false`"
+             If `notify` starts a slow program, first raise `notify_timeout`; if it needs more than 30 s to move the address, set `path_check = false`"
         ),
     )
 }

@@ -1,0 +1,82 @@
+//! The start of the programs that `notify` runs on a new holder.
+//!
+//! Until such a program listens, its path checks fail. A repeated command could restart the program,
+//! and a move would stop it, so that a slow one would never serve.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::faults::VipIndicators;
+use super::ports::PortState;
+use crate::model::{Time, VipId};
+use crate::node::Context;
+
+/// How long the path checks can still report a failure after a program has begun to listen.
+const OUTDATED_CHECKS_TIME: Duration = Duration::from_secs(2);
+
+/// The listeners that this holder still waits for.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct ProgramStart {
+    /// The addresses of `local_ports` whose listener hasn't existed during this hold.
+    awaited: BTreeSet<SocketAddr>,
+    /// The VIPs whose latest `notify` command has failed.
+    failed_commands: BTreeSet<VipId>,
+    /// A port fails the path checks although its listener isn't awaited.
+    has_other_failure: bool,
+    /// Until when a failed path check can be older than the latest awaited listener.
+    checks_outdated_until: Time,
+}
+
+impl ProgramStart {
+    /// The state at the beginning of a hold. Without `notify` no listener is awaited.
+    pub(super) fn begin(indicators: &VipIndicators, context: &Context<'_>) -> Self {
+        let mut start = Self::default();
+        for port in &indicators.ports {
+            if indicators.has_notify && PortState::own(port, context).lacks_listener {
+                start.awaited.insert(port.address);
+            }
+        }
+        start
+    }
+
+    /// Reads this holder's listeners and path checks. Returns whether an awaited listener has opened.
+    pub(super) fn update(&mut self, indicators: &VipIndicators, context: &Context<'_>) -> bool {
+        let before = std::mem::take(&mut self.awaited);
+        self.has_other_failure = false;
+        for port in &indicators.ports {
+            if before.contains(&port.address) && PortState::own(port, context).lacks_listener {
+                self.awaited.insert(port.address);
+            } else if context.node.paths.fails_without_clients(port.id) {
+                self.has_other_failure = true;
+            }
+        }
+        let has_opened = self.awaited.len() < before.len();
+        if has_opened {
+            self.checks_outdated_until = context.now + OUTDATED_CHECKS_TIME;
+        }
+        has_opened
+    }
+
+    pub(super) fn record_command(&mut self, vip: VipId, has_failed: bool) {
+        if has_failed {
+            self.failed_commands.insert(vip);
+        } else {
+            self.failed_commands.remove(&vip);
+        }
+    }
+
+    /// Whether all that is wrong is a listener that hasn't existed during this hold. A command that has
+    /// failed starts no program.
+    pub(super) fn is_starting(&self) -> bool {
+        !self.awaited.is_empty() && !self.has_other_failure && self.failed_commands.is_empty()
+    }
+
+    /// Whether failed path checks are no reason to repeat a command that has succeeded.
+    pub(super) fn excuses_path_checks(&self, now: Time) -> bool {
+        self.is_starting() || now < self.checks_outdated_until
+    }
+}
