@@ -325,7 +325,7 @@ fn warn_of_other_file(status: &Status, vip: &str, destination: &str) {
     {
         print_error(&format!(
             "warning: the configuration file of `{destination}` differs from that of `{holder}`, so it may not serve all clients\n\
-             hint: the VIP returns by itself only when the files are equal; `chinthe move {vip} {holder}` moves it back\n"
+             hint: the VIP returns by itself only to a node with the same file or a newer one; `chinthe move {vip} {holder}` moves it back\n"
         ));
     }
 }

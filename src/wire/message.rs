@@ -32,6 +32,8 @@ const OTHER_ADDRESS: u16 = 2;
 const ONLY_MULTICAST_FROM: u16 = 3;
 const DRAINED_BACKENDS: u16 = 4;
 const UNSTEADY_SERVICES: u16 = 10;
+const NEWEST_GENERATION: u16 = 11;
+const FILE_GENERATIONS: u16 = 12;
 
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
@@ -42,7 +44,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 const TENTH: Duration = Duration::from_millis(100);
 
 /// The number of single bits in [`Entry::flags`].
-const FLAGS: usize = 15;
+const FLAGS: usize = 16;
 
 /// Encodes a message.
 pub fn encode(message: &Message) -> Vec<u8> {
@@ -57,12 +59,16 @@ pub fn encode(message: &Message) -> Vec<u8> {
         only_multicast_from,
         drained_backends,
         unsteady_services,
+        newest_generation,
+        file_generations,
     } = &advertisement.extension;
     add_extension(&mut bytes, LISTENERS, listeners);
     add_extension(&mut bytes, OTHER_ADDRESS, other_address);
     add_extension(&mut bytes, ONLY_MULTICAST_FROM, only_multicast_from);
     add_extension(&mut bytes, DRAINED_BACKENDS, drained_backends);
     add_extension(&mut bytes, UNSTEADY_SERVICES, unsteady_services);
+    add_extension(&mut bytes, NEWEST_GENERATION, newest_generation);
+    add_extension(&mut bytes, FILE_GENERATIONS, file_generations);
     bytes
 }
 
@@ -91,6 +97,8 @@ fn read_extensions(mut bytes: &[u8]) -> Result<Extension, Reject> {
             ONLY_MULTICAST_FROM => extension.only_multicast_from = read(value),
             DRAINED_BACKENDS => extension.drained_backends = read(value),
             UNSTEADY_SERVICES => extension.unsteady_services = read(value),
+            NEWEST_GENERATION => extension.newest_generation = read(value),
+            FILE_GENERATIONS => extension.file_generations = read(value),
             _unknown => {}
         }
         bytes = rest;
@@ -198,6 +206,7 @@ impl Entry {
             vip.fitness.is_partial,
             vip.fitness.has_extra_fault,
             vip.fitness.has_extra_failed_check,
+            vip.fitness.has_older_file,
         ];
         Self {
             vip: vip.vip.0.to_be_bytes(),
@@ -254,6 +263,7 @@ impl Entry {
             is_partial,
             has_extra_fault,
             has_extra_failed_check,
+            has_older_file,
         ] = std::array::from_fn(|bit| self.flags >> bit & 1 == 1);
         // A newer version may have more causes and reasons.
         let cause = |number: u8| {
@@ -283,6 +293,7 @@ impl Entry {
                 hidden_faults: self.hidden_faults,
                 has_extra_fault,
                 has_extra_failed_check,
+                has_older_file,
                 base_priority: self.base_priority,
                 points: self.points,
                 is_destination,
@@ -373,6 +384,7 @@ mod tests {
                     hidden_faults: 1,
                     has_extra_fault: false,
                     has_extra_failed_check: true,
+                    has_older_file: false,
                     base_priority: 113,
                     points: -10,
                     is_destination: true,
@@ -540,6 +552,12 @@ mod tests {
     fn a_node_can_advertise_what_the_policy_has_learned_since_version_0_6_0() {
         let mut advertisement = advertisement();
         advertisement.extension.unsteady_services = vec![IndicatorId(70_000)];
+        advertisement.extension.newest_generation = 3;
+        advertisement.extension.file_generations = vec![chinthe_core::FileGeneration {
+            file: [7; 8],
+            generation: 3,
+        }];
+        advertisement.vips[0].fitness.has_older_file = true;
         let message = Message::Advertisement(advertisement);
         assert_eq!(decode(&encode(&message)), Ok(message));
     }

@@ -239,6 +239,8 @@ impl Advertiser {
                 listeners: listeners(node, vips),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
+                newest_generation: node.files.newest_generation(),
+                file_generations: node.files.to_advertise(&node.members, now),
                 unsteady_services: node.results.unsteady_services(),
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
             },

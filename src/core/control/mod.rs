@@ -930,11 +930,29 @@ impl Core {
         let holder = self.holder(vip, now);
         let (reason, seconds) = match holder.and_then(advertised) {
             Some(_) if holder == Some(node) => (Reason::Holds, 0),
-            Some((theirs, file)) => policy::reason_of(node, &own, &theirs, own_file == file),
+            Some((theirs, file)) => {
+                let allows_return = own_file == file || self.node.files.is_older(file, own_file);
+                policy::reason_of(node, &own, &theirs, allows_return)
+            }
             None if own.address_answered => (Reason::AddressAnswered, 0),
             None => (Reason::Vacant, 0),
         };
         Some((reason, Duration::from_secs(seconds.into())))
+    }
+
+    /// Whether the configuration file of `node` is older than that of `other`. Either can be this node.
+    /// False if the age of a file is unknown.
+    pub fn has_older_file(&self, node: MemberId, other: MemberId) -> bool {
+        let file_of = |id| {
+            if id == self.node.settings.me {
+                return Some(self.node.settings.config);
+            }
+            Some(self.members().get(id)?.advertisement().config)
+        };
+        match (file_of(node), file_of(other)) {
+            (Some(file), Some(other)) => self.node.files.is_older(file, other),
+            _ => false,
+        }
     }
 
     /// The failed indicators that are faults of a VIP on a node, as far as this node's file has them.

@@ -78,6 +78,13 @@ impl Core {
         // The last decision may have counted this member as silent, so decide all VIPs again.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
         self.contact_mentioned(&advertisement, now);
+        if self
+            .node
+            .files
+            .learn(&advertisement.extension.file_generations)
+        {
+            self.effects.publish_node_change();
+        }
         match self.node.members.record_advertisement(
             from,
             address,

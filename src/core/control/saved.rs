@@ -16,7 +16,7 @@ use crate::election::quorum::{Quorum, SavedVotes};
 use crate::event::{Input, Output};
 use crate::members::{Losses, Roster};
 use crate::model::{MemberId, Settings, Time, VipId};
-use crate::node::Readiness;
+use crate::node::{Files, Readiness};
 use crate::services::Services;
 use crate::vip::SavedVip;
 
@@ -33,6 +33,7 @@ pub struct SavedState {
     losses: BTreeMap<MemberId, Losses>,
     roster: Roster,
     readiness: Readiness,
+    files: Files,
     votes: Option<SavedVotes>,
     services: Services,
     vips: BTreeMap<VipId, SavedVip>,
@@ -64,6 +65,7 @@ impl Core {
             losses: self.node.members.save_losses(),
             roster: self.node.roster.clone(),
             readiness: self.node.readiness.clone(),
+            files: self.node.files.clone(),
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
             vips: self
@@ -79,6 +81,8 @@ impl Core {
     /// has the same effect as in a reload.
     pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
         let mut state = state.clone();
+        self.node.files = state.files;
+        self.node.files.record_own(self.node.settings.config);
         self.node.roster = state.roster;
         self.node.roster.reload(&self.node.settings);
         for (input, at) in inputs {

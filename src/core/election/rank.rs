@@ -15,6 +15,8 @@ pub struct Rank {
     /// The node has priority 255, so its kernel always answers for the address.
     pub(crate) is_owner: bool,
     pub(crate) faults: Reverse<u8>,
+    /// A node whose file is older than that of the last holder ranks lower.
+    pub(crate) has_older_file: Reverse<bool>,
     pub(crate) effective_priority: u8,
     /// An operator has moved the VIP to the node.
     pub(crate) is_destination: bool,
@@ -34,6 +36,7 @@ impl Rank {
             is_pinned: vip.pinned,
             is_owner: vip.effective_priority == ADDRESS_OWNER,
             faults: Reverse(vip.fitness.all_faults()),
+            has_older_file: Reverse(vip.fitness.has_older_file),
             effective_priority: vip.effective_priority,
             is_destination: vip.fitness.is_destination,
             position: vip.position,

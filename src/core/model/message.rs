@@ -155,6 +155,20 @@ pub struct Extension {
     /// The services among [`Advertisement::indicators`] that pass on the sender, although a check of
     /// their backends has failed or been late there in the last five minutes.
     pub unsteady_services: Vec<IndicatorId>,
+    /// The highest generation of a configuration file that the sender knows; 0 if it knows none.
+    pub newest_generation: u32,
+    /// The generations that the sender knows. Empty while all running nodes have its file and its
+    /// `newest_generation`.
+    pub file_generations: Vec<FileGeneration>,
+}
+
+/// The age of a configuration file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileGeneration {
+    /// The first bytes of the file's digest, as in [`Advertisement::config`].
+    pub file: [u8; 8],
+    /// From 1 upwards. Of two files, the one with the higher number was reloaded later.
+    pub generation: u32,
 }
 
 /// A node's TCP ports in an unusual state. The entry of an unspecified address applies to all addresses
@@ -341,6 +355,8 @@ pub struct Fitness {
     pub has_extra_fault: bool,
     /// A tracked check or service fails on the node, and passes on the holder.
     pub has_extra_failed_check: bool,
+    /// The node's configuration file is older than that of the last holder, so the node ranks lower.
+    pub has_older_file: bool,
     /// The configured priority, 1 to 255.
     pub base_priority: u8,
     /// The sum of the weights that count.

@@ -24,7 +24,7 @@ pub enum Reason {
     EqualPriority,
     /// The node has `preempt = false`.
     NoPreempt,
-    /// The node's configuration differs from the holder's.
+    /// The node's configuration differs from the holder's, and isn't known to be newer.
     OtherFile,
     /// The node's `preempt_delay` has not passed.
     PreemptDelay,
@@ -65,6 +65,8 @@ pub enum Reason {
     Unsteady,
     /// The node has failed the path checks again when it was tried, and the next try waits.
     FailedTry,
+    /// The node's configuration file is older than the holder's.
+    OlderFile,
 }
 
 impl Reason {

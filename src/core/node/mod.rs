@@ -1,6 +1,7 @@
 //! The state that all VIPs of a node share. Their state machines read it, and only the core changes
 //! it.
 
+mod files;
 mod readiness;
 mod results;
 mod transfers;
@@ -8,6 +9,7 @@ mod transfers;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use self::files::Files;
 pub(crate) use self::readiness::Readiness;
 pub(crate) use self::results::{IndicatorResults, REPETITION_TIME, Sample, Streak};
 
@@ -71,6 +73,7 @@ pub(crate) struct NodeState {
     pub(crate) admin_state: AdminState,
     /// See [`Extension::drained_backends`](crate::Extension::drained_backends).
     pub(crate) drained_backends: u64,
+    pub(crate) files: Files,
     pub(crate) services: Services,
     pub(crate) readiness: Readiness,
     pub(crate) transfers: TransferWait,
@@ -99,6 +102,8 @@ impl NodeState {
         let timing = settings.timing();
         let services = Services::new(&settings);
         let vips = std::mem::take(&mut settings.vips);
+        let mut files = Files::default();
+        files.record_own(settings.config);
         let node = Self {
             timing,
             vip_count: vips.len(),
@@ -113,6 +118,7 @@ impl NodeState {
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
             drained_backends: 0,
+            files,
             services,
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),
             transfers: TransferWait::default(),
@@ -140,6 +146,7 @@ impl NodeState {
         if let Some((quorum, voters)) = self.quorum.as_mut().zip(settings.voters.clone()) {
             quorum.reload(voters, timing, now);
         }
+        self.files.record_own(settings.config);
         self.roster.reload(&settings);
         self.services.reload(&settings);
         self.readiness.reload(settings.expected_peers, timing);
@@ -259,6 +266,12 @@ impl NodeState {
 
     pub(crate) fn has_same_file(&self, member: &Member) -> bool {
         member.advertisement().config == self.settings.config
+    }
+
+    /// Whether a member's configuration file is known to be newer than this node's.
+    pub(crate) fn has_older_file_than(&self, member: &Member) -> bool {
+        self.files
+            .is_older(self.settings.config, member.advertisement().config)
     }
 
     /// Whether only one of this node and a member has learned of a backend's drain, or of its end.

@@ -47,6 +47,8 @@ pub(crate) struct Candidate {
     pub(super) standings: BTreeMap<MemberId, Standing>,
     /// Some node has held the VIP since this one became eligible.
     has_had_holder: bool,
+    /// The configuration file of the holder, or of the last one.
+    file_of_last_holder: Option<[u8; 8]>,
     /// When the path checks of this node's ports have begun at the latest. An ineligible node has none.
     pub(super) checked_from: Time,
 
@@ -127,6 +129,7 @@ impl Candidate {
             disadvantage: Disadvantage::default(),
             standings: BTreeMap::new(),
             has_had_holder: false,
+            file_of_last_holder: None,
             checked_from: Time::ZERO,
             link: None,
             link_returned_at: None,
@@ -247,6 +250,11 @@ impl Candidate {
         } else if holder.is_some() {
             self.has_had_holder = true;
         }
+        if state == VipState::Active {
+            self.file_of_last_holder = Some(context.node.settings.config);
+        } else if let Some(other) = other_holder {
+            self.file_of_last_holder = Some(other.member.advertisement().config);
+        }
         self.update_back_off(holder, context);
         let order = self.neighbours.update(&self.settings, context);
         self.update_disadvantage(context);
@@ -336,6 +344,7 @@ impl Candidate {
             hidden_faults,
             has_extra_fault: with_holder.own.faults > 0,
             has_extra_failed_check: with_holder.own.has_failed_check,
+            has_older_file: self.has_older_file(context),
             base_priority: self.settings.base_priority,
             points: points.sum(),
             is_destination: self.moved_to == Some(context.me),
@@ -344,6 +353,26 @@ impl Candidate {
             preempt_delay: self.settings.preempt_policy.preempt_delay,
             not_ready,
         };
+    }
+
+    /// Whether this node ranks lower because its file is older than that of the last holder.
+    fn has_older_file(&self, context: &Context<'_>) -> bool {
+        let Context {
+            now, members, node, ..
+        } = *context;
+        let Some(holders_file) = self.file_of_last_holder else {
+            return false;
+        };
+        if !node.files.is_older(node.settings.config, holders_file) {
+            return false;
+        }
+        if self.moved_to == Some(context.me) {
+            // An operator who names a node accepts its file.
+            return false;
+        }
+        // A node of version 0.6.0 knows no generation, and would order the nodes differently.
+        let mut running = members.alive_or_suspect(now);
+        running.all(|(_, member)| member.advertisement().extension.newest_generation > 0)
     }
 
     /// How many faults of the VIP this node measures.
@@ -446,6 +475,7 @@ impl Candidate {
             is_pinned: self.pinned_to() == Some(context.me),
             is_owner: self.priority() == ADDRESS_OWNER,
             faults: Reverse(self.fitness.all_faults()),
+            has_older_file: Reverse(self.fitness.has_older_file),
             effective_priority: self.priority(),
             is_destination: self.fitness.is_destination,
             position,

@@ -189,6 +189,7 @@ impl<'a> NodeOrder<'a> {
             let rank = Rank {
                 faults: Reverse(faults),
                 effective_priority: effective_priority(base, fitness.points),
+                has_older_file: Reverse(fitness.has_older_file && node.id != to),
                 is_destination: node.id == to,
                 ..node.rank
             };
@@ -290,7 +291,7 @@ pub(crate) fn reason_of(
     id: MemberId,
     vip: &VipAdvertisement,
     holder: &VipAdvertisement,
-    has_same_file: bool,
+    file_allows_return: bool,
 ) -> (Reason, u16) {
     let refusal = holder.hand_over_refusal;
     if let Some(refusal) = refusal.filter(|refusal| refusal.candidate == id) {
@@ -303,6 +304,7 @@ pub(crate) fn reason_of(
         // The node has fewer faults, but they don't count.
         Ordering::Less | Ordering::Equal if counted != own => Reason::CheckFailed,
         Ordering::Less if theirs.has_fewer_faults_than(counted) => Reason::MoreFaults,
+        Ordering::Less if vip.fitness.has_older_file => Reason::OlderFile,
         Ordering::Less if own.effective_priority < theirs.effective_priority => {
             Reason::LowerPriority
         }
@@ -311,7 +313,7 @@ pub(crate) fn reason_of(
         Ordering::Greater => {
             if counted.faults == theirs.faults && !vip.fitness.preempts {
                 Reason::NoPreempt
-            } else if !has_same_file {
+            } else if !file_allows_return {
                 Reason::OtherFile
             } else if refusal.is_some() {
                 Reason::NotFirst

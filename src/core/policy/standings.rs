@@ -77,6 +77,9 @@ impl Candidate {
                 .faults
                 .0
                 .saturating_add(other.vip.fitness.hidden_faults);
+        } else {
+            // An older file doesn't keep a node from replacing a holder that fails.
+            theirs.has_older_file = Reverse(false);
         }
         theirs = theirs.beside_holder(own, comparison.theirs.has_failed_check);
         if self.indicators.follows_primary
@@ -127,7 +130,8 @@ impl Candidate {
         if self.moved_to == Some(other.id) && self.is_ordered_to(other.id, context.now) {
             return true;
         }
-        context.node.has_same_file(other.member)
+        // A newer file doesn't prevent a return. An older one does, and so does one of unknown age.
+        context.node.has_same_file(other.member) || context.node.has_older_file_than(other.member)
     }
 
     /// Until when and why the return to a candidate still waits, if it does. The candidate has to be

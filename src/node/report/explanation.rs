@@ -204,7 +204,11 @@ impl Explainer<'_> {
         }
         let base_priority = fitness.base_priority;
         let tracks = self.tracks(vip, view);
-        if !view.is_comparable && of_policy != Some(Reason::OtherFile) {
+        if of_policy == Some(Reason::OlderFile) {
+            // The reason already names the file.
+        } else if let Some(newer) = self.node_with_newer_file(view.id) {
+            reason = format!("{reason}; its configuration file is older than that of `{newer}`");
+        } else if !view.is_comparable && of_policy != Some(Reason::OtherFile) {
             reason = format!(
                 "{reason}; its configuration differs from that of `{}`",
                 self.identity.name
@@ -237,6 +241,15 @@ impl Explainer<'_> {
             is_destination: fitness.is_destination,
             takes_over,
         }
+    }
+
+    /// The name of a running node whose configuration file is newer than that of the node `id`.
+    fn node_with_newer_file(&self, id: MemberId) -> Option<&str> {
+        let own = (member_id(&self.identity.name), &*self.identity.name);
+        let members = self.core.members().alive_or_suspect(self.now);
+        let mut nodes = members.map(|(id, member)| (id, member.name())).chain([own]);
+        let (_, name) = nodes.find(|(other, _)| self.core.has_older_file(id, *other))?;
+        Some(name)
     }
 
     fn why_not_eligible(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
@@ -425,6 +438,7 @@ fn reason_text(
         Reason::AwaitsProof => format!("`{name}` has a fault, but keeps the VIP until a test shows that this node doesn't have the same fault"),
         Reason::Unsteady => format!("`{name}` has no usable backend, but health checks have failed or been late on this node, too, in the last 5 minutes; it takes over if the difference lasts for a minute"),
         Reason::FailedTry => format!("its path checks failed again when it last replaced `{name}`; it is tried again in {seconds} s"),
+        Reason::OlderFile => format!("its configuration file is older than that of `{name}`, so it takes the VIP only if that node fails, and after the nodes with a current file"),
         Reason::NoProof => format!("it can't be tested for the fault of `{name}`, and may have it, too, so a move might not help"),
         Reason::PortUnchecked => "it waits until another node has tested that its ports are open".into(),
         Reason::BackOff => {

@@ -211,6 +211,7 @@ impl Search<'_> {
                         found.push(Problem::ConfigurationDiffers {
                             member: member(),
                             address,
+                            older: node_with_older_file(core, own_name, other.name()),
                         });
                     }
                     if is_deaf {
@@ -908,6 +909,17 @@ fn interface_fault(ineligibility: Cause) -> Option<InterfaceFault> {
         Cause::WithoutAddress => Some(InterfaceFault::WithoutAddress),
         Cause::AddressRefused => Some(InterfaceFault::AddressRefused),
         _ => None,
+    }
+}
+
+/// Which of two nodes has the older configuration file; `None` if that is unknown.
+fn node_with_older_file(core: &chinthe_core::Core, one: &str, other: &str) -> Option<String> {
+    if core.has_older_file(member_id(one), member_id(other)) {
+        Some(one.to_owned())
+    } else if core.has_older_file(member_id(other), member_id(one)) {
+        Some(other.to_owned())
+    } else {
+        None
     }
 }
 

@@ -242,7 +242,7 @@ problems! {
     ReloadRefused(error: String) "reload_refused" Degraded Node after 0 s:
         "A node has refused its new configuration and uses the old one."
         => node::reload_refused;
-    ConfigurationDiffers(member: String, address: IpAddr) "configuration_differs" Degraded Cluster after 5 s:
+    ConfigurationDiffers(member: String, address: IpAddr, older: Option<String>) "configuration_differs" Degraded Cluster after 5 s:
         "A member has another configuration."
         => cluster::configuration_differs;
     ClocksDiffer(member: String, difference: Duration) "clocks_differ" Degraded Cluster after 3 s:

@@ -5,7 +5,7 @@
 //! | rescue | A holder that fails an indicator leaves within the detection time if a better node passes it, also a marked one. A VIP that serves nothing reaches a working node within one back-off per node. |
 //! | no harm | No hand-over goes to a node with more known faults than another candidate. |
 //! | reason | A VIP leaves an eligible holder only for a better node, or for a speculative move while it serves nothing. So shared faults, also by chance, full ports and the faults of other VIPs move nothing. |
-//! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file. No VIP wanders. |
+//! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file or a newer one. No VIP wanders. |
 //! | convergence | After these waits no node is better than the holder, and a group is on one node. |
 //! | truth | The successor is the second node of `explain`, and the one that `drain` has judged. |
 //! | VRRP | With only weighted checks the holder is keepalived's, after no more moves. |
@@ -346,11 +346,13 @@ impl Oracle<'_> {
     fn check_return(&self, from: usize, to: usize, now: usize) -> Verdict {
         let evidence = self.evidence;
         let at = evidence.moments[now].at;
-        let has_same_file = evidence
-            .recent(now)
-            .iter()
-            .any(|moment| moment.facts.have_same_file(from, to));
-        require!(has_same_file, "bound: node {to} preempts with another file");
+        let has_current_file = evidence.recent(now).iter().any(|moment| {
+            moment.facts.has(from, Condition::OldFile) || !moment.facts.has(to, Condition::OldFile)
+        });
+        require!(
+            has_current_file,
+            "bound: node {to} preempts with an old file"
+        );
         // A restart or a drain may clear the count.
         let remembered = evidence.last(BACK_OFF_MEMORY, now).iter().rev();
         let running = remembered.take_while(|moment| {

@@ -122,13 +122,23 @@ pub(crate) fn one_way_traffic(node: &str, member: &str, sender: &Option<String>)
     }
 }
 
-pub(crate) fn configuration_differs(node: &str, member: &str, address: &IpAddr) -> Wording {
+/// `older` is the one of the two nodes that has the older file, if that is known.
+pub(crate) fn configuration_differs(
+    node: &str,
+    member: &str,
+    address: &IpAddr,
+    older: &Option<String>,
+) -> Wording {
+    let age = match older {
+        Some(older) => format!("; `{older}` has the older file"),
+        None => String::new(),
+    };
     let diff = diff_command(&address.to_string());
     let hint = &format!(
         "on `{node}`, `{diff}` shows the differences; run `{APPLY_COMMAND}` on the node that has the right file"
     );
     Wording::of_node(
-        format!("the configuration of `{member}` differs from that of `{node}`"),
+        format!("the configuration of `{member}` differs from that of `{node}`{age}"),
         hint,
     )
 }

@@ -1,0 +1,133 @@
+//! Which of two different configuration files is the newer one.
+//!
+//! Each reload of another text gives that file the next *generation*, a logical clock (Lamport, 1978).
+//! Nodes advertise the generations that they know while they differ. So a starting node learns the
+//! age of its file from the others, and no clock and no disk is used.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use crate::members::Members;
+use crate::model::{FileGeneration, Time};
+
+/// How many files are remembered besides this node's. The age of an older one is unknown.
+const MOST_FILES: usize = 16;
+
+/// The first bytes of a configuration's digest.
+type Digest = [u8; 8];
+
+/// The generations of this node's file, and of those that the cluster has run lately.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Files {
+    /// This node's file. `None` in the state of a daemon of version 0.6.0.
+    own: Option<Digest>,
+    /// The newest file comes first. Empty until some node reloads another text.
+    known: Vec<FileGeneration>,
+}
+
+impl Files {
+    /// Records the file that this node runs. Only a reload makes a file newer, also a reload back to
+    /// an earlier text. A start doesn't, and neither does a reload of the same text.
+    pub(crate) fn record_own(&mut self, file: Digest) {
+        let Some(before) = self.own.replace(file) else {
+            return;
+        };
+        if before == file {
+            return;
+        }
+        if self.generation_of(before).is_none() {
+            self.make_newest(before);
+        }
+        self.make_newest(file);
+    }
+
+    fn make_newest(&mut self, file: Digest) {
+        let generation = self.newest_generation().saturating_add(1);
+        self.learn(&[FileGeneration { file, generation }]);
+    }
+
+    /// Adds the generations that a member advertises. Returns whether any was new.
+    pub(crate) fn learn(&mut self, generations: &[FileGeneration]) -> bool {
+        if generations.is_empty() {
+            return false;
+        }
+        let mut all = [&self.known, generations].concat();
+        all.sort_unstable_by_key(|one| (Reverse(one.generation), one.file));
+        let before = std::mem::take(&mut self.known);
+        for one in all {
+            let has_room = self.known.len() < MOST_FILES || Some(one.file) == self.own;
+            if has_room && self.generation_of(one.file).is_none() {
+                self.known.push(one);
+            }
+        }
+        self.known != before
+    }
+
+    fn generation_of(&self, file: Digest) -> Option<u32> {
+        let known = self.known.iter().find(|one| one.file == file);
+        known.map(|one| one.generation)
+    }
+
+    /// The highest generation of all files; 0 if none is known.
+    pub(crate) fn newest_generation(&self) -> u32 {
+        self.known.first().map_or(0, |one| one.generation)
+    }
+
+    /// Whether `file` is older than `other`. False if the age of either is unknown.
+    pub(crate) fn is_older(&self, file: Digest, other: Digest) -> bool {
+        match (self.generation_of(file), self.generation_of(other)) {
+            (Some(generation), Some(other)) => generation < other,
+            _ => false,
+        }
+    }
+
+    /// The generations for an advertisement. It has none while all running nodes agree.
+    pub(crate) fn to_advertise(&self, members: &Members, now: Time) -> Vec<FileGeneration> {
+        let all_agree = members.alive_or_suspect(now).all(|(_, member)| {
+            let theirs = member.advertisement();
+            Some(theirs.config) == self.own
+                && theirs.extension.newest_generation == self.newest_generation()
+        });
+        if all_agree {
+            Vec::new()
+        } else {
+            self.known.clone()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that starts with the first file, and reloads the others. Each letter is a file.
+    fn after(files: &str) -> Files {
+        let mut known = Files::default();
+        files.bytes().for_each(|file| known.record_own([file; 8]));
+        known
+    }
+
+    #[test]
+    fn only_a_reload_of_another_text_makes_a_file_newer() {
+        for (own, other, older) in [
+            ("a", "b", None),
+            ("aa", "b", None),
+            ("a", "ab", Some('a')),
+            ("b", "ab", Some('a')),
+            ("aba", "ab", Some('b')),
+            ("b", "aba", Some('b')),
+            ("ca", "cb", None),
+            ("a", "abcdefghijklmnopqrstuvwxyzb", None),
+        ] {
+            let mut files = after(own);
+            files.learn(&after(other).known);
+            let found = [('a', 'b'), ('b', 'a')]
+                .into_iter()
+                .find(|(file, other)| files.is_older([*file as u8; 8], [*other as u8; 8]));
+            assert_eq!(found.map(|(file, _)| file), older, "{own}, {other}");
+            assert!(files.known.len() <= MOST_FILES + 1);
+        }
+    }
+}
