@@ -376,6 +376,12 @@ fn reached_backends(world: &World, index: usize) -> usize {
         .count()
 }
 
+/// Whether one machine reaches no backend, and another one does.
+pub(crate) fn has_one_sided_loss_of_backends(world: &World) -> bool {
+    let counts = || (0..world.machines.len()).map(|index| reached_backends(world, index));
+    counts().any(|count| count == 0) && counts().any(|count| count > 0)
+}
+
 /// A machine's priority. `None` if it can't hold the VIP.
 fn own_priority(world: &World, vip: usize, index: usize) -> Option<u8> {
     let machine = &world.machines[index];

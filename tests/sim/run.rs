@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use chinthe_core::{Placement, ProbeMethod};
 
-use crate::converged::{converged, may_be_backed_off};
+use crate::converged::{converged, has_one_sided_loss_of_backends, may_be_backed_off};
 use crate::faults::{CLOCK_DIFFERENCE, Fault, Faults};
 use crate::gaps::check_gap;
 use crate::machine::{Common, Listens, Node};
@@ -335,6 +335,10 @@ fn wait_for_convergence(
     // A stalled node notices the last removal only after the healing.
     if was_any_held_down || is_any_held_down(world) {
         world.run_to(world.now + HOLD_DOWN + limit + scenario.extra_time());
+    }
+    if has_one_sided_loss_of_backends(world) && converged(world).is_err() {
+        // After failed health checks on the better node, such a difference has to last for a minute.
+        world.run_to(world.now + Duration::from_secs(60));
     }
     if common.damped && converged(world).is_err() {
         // A delayed failback may be due at this very moment.

@@ -40,6 +40,8 @@ mod ports;
 mod priority;
 mod program_start;
 mod standings;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use self::candidate::{Candidate, SavedCandidate};
 pub(crate) use self::decision::{Decision, decide};

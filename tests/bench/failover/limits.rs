@@ -101,7 +101,7 @@ impl Limits {
                 ..Self::gap(20.0)
             },
             (Part::Fault, Fault::Kill) => Self::gap(20.0),
-            (Part::Fault, Fault::NoBackends) => Self::gap(30.0),
+            (Part::Fault, Fault::NoBackends) => Self::gap(100.0),
             (Part::Fault, Fault::Restart) => {
                 // One takeover and one return.
                 Self {

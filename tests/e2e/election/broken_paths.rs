@@ -40,6 +40,10 @@ const BACKENDS: &str = "192.168.56.8/29";
 /// The fault that no check of a node's own address shows.
 const SEEN_ONLY_AT_VIP: &str = "no route from the VIPs";
 
+/// After this fault the VIP can wait for a minute, because the other nodes' health checks may have
+/// failed in an earlier step.
+const LOSES_BACKENDS: &str = "no route to the backends";
+
 type Effect = fn(&Machine) -> Outcome;
 
 /// A fault: its name, where it can be, its beginning and its end.
@@ -50,7 +54,7 @@ const FAULTS: &[(&str, &[Place], Effect, Effect)] = &[
     ("drop at output", NODES, |machine| drop_packets(machine, "output", "tcp sport 80-83"), accept_packets),
     (SEEN_ONLY_AT_VIP, NODES, |machine| ip(machine, &["rule", "add", "from", FROM_VIPS, "blackhole"]),
         |machine| ip(machine, &["rule", "delete", "from", FROM_VIPS, "blackhole"])),
-    ("no route to the backends", NODES, |machine| ip(machine, &["route", "add", "blackhole", BACKENDS]),
+    (LOSES_BACKENDS, NODES, |machine| ip(machine, &["route", "add", "blackhole", BACKENDS]),
         |machine| ip(machine, &["route", "delete", "blackhole", BACKENDS])),
     ("drop packets from the VIPs", &[Place::Backends], |machine| drop_packets(machine, "input", &format!("ip saddr {FROM_VIPS}")), accept_packets),
     // The last row, because it slows down the tests in all other namespaces.
@@ -58,11 +62,7 @@ const FAULTS: &[(&str, &[Place], Effect, Effect)] = &[
 ];
 
 /// The faults that also show on a backup, so that the VIP returns without an operator.
-const SEEN_ON_BACKUPS: [&str; 3] = [
-    "drop at input",
-    "drop at output",
-    "no route to the backends",
-];
+const SEEN_ON_BACKUPS: [&str; 3] = ["drop at input", "drop at output", LOSES_BACKENDS];
 
 const NODES: &[Place] = &[Place::Holder, Place::Holder, Place::AllNodes];
 
@@ -123,7 +123,11 @@ pub(crate) fn perform(lab: &Lab, clients: &[Client], random: &mut Random) -> Out
     };
     let is_noticed =
         || are_served() || may_stay() && !lab.nodes().iter().any(|node| is_well(&node));
-    if !holds_within(NOTICE_LIMIT * factor, is_noticed) {
+    let mut limit = NOTICE_LIMIT * factor;
+    if name == LOSES_BACKENDS && place == Place::Holder {
+        limit += Duration::from_secs(60);
+    }
+    if !holds_within(limit, is_noticed) {
         let well: Vec<&str> = lab.nodes().iter().filter(is_well).map(Node::name).collect();
         let explanation = lab.nodes()[0].command().args(["explain", "v1"]).succeed()?;
         return Err(format!(

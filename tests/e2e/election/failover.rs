@@ -1,6 +1,6 @@
 //! All failures of a holder from a client's view, and the return of the VIP.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, LabError, Sandbox};
 
@@ -149,7 +149,8 @@ fn a_holder_whose_backends_refuse_connections_hands_over(sandbox: Sandbox) -> Ou
 
 fn a_holder_that_loses_its_backends_silently_hands_over(sandbox: Sandbox) -> Outcome {
     let cluster = start(sandbox)?;
-    cluster.moves_within(BELOW_HANG_TIMEOUT, "ha2", |lab| {
+    // A late connect is no failure, so one health check has to time out first. Three would take 10 s.
+    cluster.moves_within(Duration::from_secs(5), "ha2", |lab| {
         lab.cut("ha1", "web1")?;
         lab.cut("ha1", "web2")
     })?;

@@ -13,6 +13,7 @@ use crate::support::echo::listen_on;
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::host;
+use crate::support::problems::await_problem;
 use crate::support::program::Program;
 use crate::support::reload::{answers, change, digest, file, force, ready, reload, shows, term};
 
@@ -125,8 +126,21 @@ fn a_new_priority_moves_the_vip_when_both_nodes_have_the_file(sandbox: Sandbox) 
     cluster.wait_for("ha1 to know what ha2 sees", || {
         backend(ha1, "web1").is_ok_and(|backend| backend["views"]["ha2"] == "up")
     })?;
+    // The reload back makes the first text the newer file, and that doesn't prevent a failback.
     change(ha1, &original)?;
-    cluster.moves_to("ha1", |_| reload_ha2(&original))?;
+    cluster.await_holder("ha1", WAIT_TIMEOUT)?;
+    await_problem(
+        &cluster.lab,
+        "ha1",
+        "configuration_differs",
+        &["`ha2` has the older file"],
+    )?;
+    let explanation = ha1.command().args(["explain", "vi_1"]).succeed()?;
+    assert!(
+        explanation.contains("older than that of `ha1`"),
+        "{explanation}"
+    );
+    reload_ha2(&original)?;
     assert_eq!(digest(ha1)?, before);
     cluster.assert_one_answerer();
     Ok(())

@@ -1,0 +1,612 @@
+//! Tables with a row for each rule of `POLICY.md`. Each row changes a healthy pair, and names the
+//! result on one of its nodes. `tests/sim/policy` plays the rules together.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use super::{Candidate, Decision, VipIndicators, decide};
+use crate::event::Effects;
+use crate::model::*;
+use crate::node::NodeState;
+use crate::paths::{Clients, OwnRole};
+use crate::services::CheckRun;
+
+const ME: MemberId = MemberId(1);
+const PEER: MemberId = MemberId(2);
+const VIP: VipId = VipId(1);
+const WEB: ServiceId = ServiceId(1);
+const BACKEND: BackendId = BackendId(1);
+const CHECK: CheckId = CheckId(1);
+const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 69)), 80);
+const HOLD: Holder = Holder {
+    member: ME,
+    term: 1,
+};
+
+const GATEWAY: Indicator = Indicator::Gateway(VIP);
+const LISTENER: Indicator = Indicator::Listener(ADDRESS);
+const PORT: Indicator = Indicator::Port(None, ADDRESS);
+const SERVICE: Indicator = Indicator::Service(WEB);
+const TRACKED: Indicator = Indicator::Check(CHECK);
+
+/// The rule, the change of a healthy pair, and the expected result.
+type Row<T> = (&'static str, fn(&mut Pair), T);
+
+/// This node, which is the holder with priority 120, and the advertisement of a backup with 110. A
+/// tracked check adds 20 of these points. The VIP has a service and a local port.
+struct Pair {
+    node: NodeState,
+    own: Candidate,
+    peer: Advertisement,
+    is_holder: bool,
+    now: Time,
+}
+
+fn vip_settings() -> VipSettings {
+    let weight = Weight {
+        weight: 20,
+        reverse: false,
+    };
+    VipSettings {
+        id: VIP,
+        name: "vi_1".into(),
+        addresses: vec![ADDRESS.ip()],
+        base_priority: 100,
+        highest_priority: 100,
+        advertisement_interval: Duration::from_millis(100),
+        preempt_policy: PreemptPolicy::default(),
+        probe_method: ProbeMethod::Arp,
+        track: vec![(Tracked::Check(CHECK), weight)],
+        leader: None,
+        has_notify: false,
+        notify_timeout: Duration::from_secs(60),
+        follows_primary: false,
+        services: vec![WEB],
+        local_ports: vec![ADDRESS.port()],
+        path_check: Some(PathCheckSettings {
+            listen: vec![wildcard(ADDRESS)],
+            listeners: vec![wildcard(ADDRESS)],
+            is_forwarded: false,
+        }),
+        drain_timeout: Duration::ZERO,
+        is_all_active: false,
+        checks_spreading: false,
+        spreads_by_source: false,
+        is_routed: false,
+    }
+}
+
+fn settings() -> Settings {
+    let backend = BackendSettings {
+        id: BACKEND,
+        address: BackendAddress::Fixed(ADDRESS),
+        rise: 1,
+        fall: 1,
+        weight: 1,
+        ..BackendSettings::default()
+    };
+    Settings {
+        me: ME,
+        name: "ha1".into(),
+        address: [192, 0, 2, 1].into(),
+        version: String::new(),
+        sync_timeout: Duration::ZERO,
+        config: [0; 8],
+        voters: None,
+        hang_timeout: Duration::from_secs(2),
+        witness: false,
+        named_nodes: Vec::new(),
+        expected_peers: 1,
+        small_cluster_peers: 10,
+        vips: vec![vip_settings()],
+        services: vec![ServiceSettings {
+            id: WEB,
+            backends: vec![backend],
+            ..ServiceSettings::default()
+        }],
+        disabled_backends: Vec::new(),
+        checks: vec![CheckSettings {
+            id: CHECK,
+            rise: 1,
+            fall: 1,
+        }],
+    }
+}
+
+impl Pair {
+    fn healthy() -> Self {
+        let now = Time::ZERO + Duration::from_secs(5000);
+        let backup = VipAdvertisement {
+            vip: VIP,
+            state: VipState::Backup,
+            effective_priority: 110,
+            reported_holder: Some(HOLD),
+            has_answered: true,
+            fitness: Fitness {
+                preempts: true,
+                ..Fitness::default()
+            },
+            ..VipAdvertisement::default()
+        };
+        let mut pair = Self {
+            node: NodeState::new(settings(), now).0,
+            own: Candidate::new(vip_settings()),
+            peer: Advertisement {
+                interval: Duration::from_millis(100),
+                hang_timeout: Duration::from_secs(2),
+                guard_runs: true,
+                vips: vec![backup],
+                ..Advertisement::default()
+            },
+            is_holder: true,
+            now,
+        };
+        pair.configure(|_| ());
+        pair.own.link = Some(LinkState::Up);
+        pair.own.reaches_gateway = Some(true);
+        pair.node.services.list[0].set_listening(true);
+        pair.peer.abilities.closed_ports = Some([].into());
+        pair.peer.findings.closed_ports = vec![(ME, Some([].into()))];
+        pair.check_backend(true);
+        pair.run_check(true);
+        pair.wait(30_000);
+        pair
+    }
+
+    fn configure(&mut self, change: fn(&mut VipSettings)) {
+        change(&mut self.own.settings);
+        let vips = [&self.own.settings].into_iter();
+        let indicators = VipIndicators::of_groups(vips, &[]).remove(&VIP).unwrap();
+        let all = indicators.faults.values().copied().chain([TRACKED]);
+        self.node.results.set_indicators(all, self.now);
+        self.own.set_indicators(indicators);
+    }
+
+    /// Runs a round every 100 ms, in which the peer's advertisement arrives.
+    fn wait(&mut self, milliseconds: u32) {
+        for _ in 0..milliseconds / 100 {
+            self.now = self.now + Duration::from_millis(100);
+            let Self { node, own, now, .. } = self;
+            let (now, effects) = (*now, &mut Effects::default());
+            self.peer.sequence += 1;
+            let (address, peer) = ([192, 0, 2, 2].into(), self.peer.clone());
+            let incarnation = Incarnation::default();
+            node.members
+                .record_advertisement(PEER, address, incarnation, peer, now);
+            node.update(now, effects);
+            let role = OwnRole {
+                me: ME,
+                is_eligible: true,
+                is_measurable: true,
+                has_forwarded_services: false,
+            };
+            node.paths.evaluate(role, &node.members, now);
+            let (term, state) = if self.is_holder {
+                (Some(HOLD.term), VipState::Active)
+            } else {
+                (None, VipState::Backup)
+            };
+            for sample in own.measure(term, &node.context(now)) {
+                node.results.record(sample, now);
+            }
+            node.results
+                .update(true, &node.services, &node.members, now, effects);
+            own.update(state, self.is_holder, &node.context(now));
+        }
+    }
+
+    fn backup(&mut self) -> &mut VipAdvertisement {
+        &mut self.peer.vips[0]
+    }
+
+    /// The peer has had this result for long, and has confirmed it just now.
+    fn peer_reports(&mut self, indicator: Indicator, verdict: Verdict) -> &mut IndicatorReport {
+        let reports = &mut self.peer.indicators;
+        let id = indicator.id();
+        let at = reports.partition_point(|report| report.id < id);
+        let report = IndicatorReport {
+            id,
+            verdict,
+            number: None,
+            age: u32::MAX,
+            run_age: Some(0),
+        };
+        reports.insert(at, report);
+        &mut reports[at]
+    }
+
+    fn check_backend(&mut self, passes: bool) {
+        let run = CheckRun {
+            address: Some(ADDRESS),
+            failure: (!passes).then_some(&CheckFailure::Refused),
+            time: self.now..self.now,
+            is_extra: false,
+        };
+        let services = &mut self.node.services;
+        services.record_health_check(BACKEND, &run, &mut Effects::default());
+    }
+
+    fn run_check(&mut self, passes: bool) {
+        let (services, effects) = (&mut self.node.services, &mut Effects::default());
+        let failure = (!passes).then_some(CommandFailure::Number(1));
+        services.record_check(CHECK, failure, None, effects);
+        services.record_run(CHECK, passes, self.now, effects);
+    }
+
+    /// Only this node's gateway is silent, and that has lasted long enough for a proof.
+    fn lose_gateway(&mut self) {
+        self.own.reaches_gateway = Some(false);
+        self.peer_reports(GATEWAY, Verdict::Up);
+        self.wait(3000);
+    }
+
+    fn lose_backend(&mut self) {
+        self.check_backend(false);
+        self.peer_reports(SERVICE, Verdict::Up);
+    }
+
+    fn fail_check(&mut self) {
+        self.run_check(false);
+        self.peer_reports(TRACKED, Verdict::Up);
+    }
+
+    fn set_listener(&mut self, state: ListenerState) {
+        let listeners = &mut self.node.paths.host.listeners.0;
+        listeners.insert(wildcard(ADDRESS), state);
+    }
+
+    /// The peer finds the port closed at this node's own address.
+    fn close_port(&mut self) {
+        let port = self.own.indicators.ports[0].own_id.unwrap();
+        self.peer.findings.closed_ports = vec![(ME, Some([port].into()))];
+    }
+
+    fn close_port_on_both(&mut self) {
+        self.close_port();
+        self.peer.abilities.closed_ports = self.peer.findings.closed_ports[0].1.clone();
+    }
+
+    /// The peer's path checks through the VIP get no answer.
+    fn fail_through_vip(&mut self) {
+        self.backup().path = Verdict::Down;
+        self.peer.findings.failed_checks = vec![(ME, self.own.indicators.ports[0].id)];
+    }
+
+    fn mark_peer(&mut self) {
+        self.backup().is_marked = true;
+        self.backup().fitness.hidden_faults = 1;
+    }
+
+    fn become_backup(&mut self) {
+        self.is_holder = false;
+        self.backup().state = VipState::Active;
+        self.peer.findings.failed_checks.clear();
+        self.wait(100);
+    }
+
+    fn become_holder(&mut self) {
+        self.is_holder = true;
+        self.backup().state = VipState::Backup;
+        self.own.begin_hold(&self.node.context(self.now));
+    }
+
+    fn begin_hold_with_notify(&mut self) {
+        self.configure(|vip| vip.has_notify = true);
+        self.become_holder();
+    }
+
+    fn order_move(&mut self, to: MemberId) {
+        let stamp = Stamp {
+            milliseconds: 1,
+            writer: ME,
+        };
+        let context = self.node.context(self.now);
+        self.own.record_move(Some(to), Some(stamp), &context);
+        self.backup().fitness.is_destination = to == PEER;
+    }
+
+    /// The peer runs another file. The last of `reloads` is the newest file, and 0 is this node's.
+    fn give_peer_other_file(&mut self, reloads: &[u8]) {
+        self.peer.config = [1; 8];
+        for (file, generation) in reloads.iter().zip(1..) {
+            let file = [*file; 8];
+            self.node
+                .files
+                .learn(&[FileGeneration { file, generation }]);
+            self.peer.extension.newest_generation = generation;
+        }
+    }
+}
+
+/// Applies the change of each row, lets 200 ms pass, and compares what `read` returns.
+fn assert_rows<T: PartialEq + std::fmt::Debug>(read: fn(&Pair) -> T, rows: &[Row<T>]) {
+    let mut wrong = Vec::new();
+    for (rule, change, expected) in rows {
+        let mut pair = Pair::healthy();
+        change(&mut pair);
+        pair.wait(200);
+        let found = read(&pair);
+        if found != *expected {
+            wrong.push(format!("{rule}: {found:?} instead of {expected:?}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_candidate_counts_its_faults_and_weights() {
+    let read = |pair: &Pair| (pair.own.fitness.faults, pair.own.priority());
+    assert_rows(read, &[
+        ("a healthy node", |_| (), (0, 120)),
+        ("a silent gateway", Pair::lose_gateway, (1, 120)),
+        ("no gateway", |pair| pair.own.reaches_gateway = None, (0, 120)),
+        ("no default route with one holder", |pair| pair.node.paths.host.without_default_route.extend([ADDRESS.ip()]), (0, 120)),
+        ("no default route with active = all", |pair| {
+            pair.configure(|vip| vip.is_all_active = true);
+            pair.node.paths.host.without_default_route.extend([ADDRESS.ip()]);
+        }, (1, 120)),
+        ("no usable backend", Pair::lose_backend, (1, 120)),
+        ("a failed connect", |pair| pair.node.services.eject(BACKEND, ADDRESS, pair.now, &mut Effects::default()), (1, 120)),
+        ("late is not failed", |pair| pair.node.services.record_overdue_connect(BACKEND, ADDRESS, &mut Effects::default()), (0, 120)),
+        ("a connected client outweighs a failed one", |pair| {
+            pair.node.services.eject(BACKEND, ADDRESS, pair.now, &mut Effects::default());
+            pair.node.services.record_connection(BACKEND, ADDRESS, pair.now, &mut Effects::default());
+        }, (0, 120)),
+        ("a tracked check changes only the priority", Pair::fail_check, (0, 100)),
+        ("it is a fault where a router spreads the clients", |pair| {
+            pair.configure(|vip| (vip.is_all_active, vip.is_routed) = (true, true));
+            pair.fail_check();
+        }, (1, 100)),
+        ("a move gives the highest base priority, 254 at most", |pair| {
+            pair.backup().fitness.base_priority = 255;
+            pair.order_move(ME);
+        }, (0, 254)),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_backup_ranks_lower_with_an_older_file_than_the_last_holder() {
+    let read = |pair: &Pair| pair.own.fitness.has_older_file;
+    assert_rows(read, &[
+        ("older", |pair| { pair.give_peer_other_file(&[0, 1]); pair.become_backup(); }, true),
+        ("newer", |pair| { pair.give_peer_other_file(&[1, 0]); pair.become_backup(); }, false),
+        ("of unknown age", |pair| { pair.give_peer_other_file(&[1]); pair.become_backup(); }, false),
+        ("the holder itself", |pair| pair.give_peer_other_file(&[0, 1]), false),
+        ("the destination of a move", |pair| { pair.give_peer_other_file(&[0, 1]); pair.become_backup(); pair.order_move(ME); }, false),
+        ("beside a node of version 0.6.0", |pair| {
+            pair.give_peer_other_file(&[0, 1]);
+            pair.peer.extension.newest_generation = 0;
+            pair.become_backup();
+        }, false),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn listeners_and_ports_pass_fail_or_are_unknown() {
+    use Verdict::{Down, Unknown, Up};
+    let read = |pair: &Pair| [LISTENER, PORT].map(|one| pair.node.results.get(one.id(), pair.now).result.verdict);
+    assert_rows(read, &[
+        ("a healthy node", |_| (), [Up, Up]),
+        ("no listener on the holder", |pair| pair.set_listener(ListenerState::Missing), [Down, Up]),
+        ("no listener on a backup", |pair| { pair.set_listener(ListenerState::Missing); pair.become_backup(); }, [Down, Up]),
+        ("no listener on a backup with notify", |pair| {
+            pair.configure(|vip| vip.has_notify = true);
+            pair.set_listener(ListenerState::Missing);
+            pair.become_backup();
+        }, [Unknown, Up]),
+        ("the holder's program binds only the VIP", |pair| {
+            pair.peer.extension.listeners.0.insert(wildcard(ADDRESS), ListenerState::OnlyAtVip);
+            pair.set_listener(ListenerState::Missing);
+            pair.become_backup();
+        }, [Unknown, Up]),
+        ("closed on a backup", |pair| { pair.close_port(); pair.become_backup(); }, [Up, Down]),
+        ("closed at all own addresses", |pair| { pair.close_port_on_both(); pair.become_backup(); }, [Up, Unknown]),
+        ("closed on a holder, but open through the VIP", Pair::close_port, [Up, Unknown]),
+        ("closed on a holder, also through the VIP", |pair| { pair.close_port(); pair.fail_through_vip(); pair.wait(500); }, [Up, Down]),
+        ("a full accept queue", |pair| { pair.close_port(); pair.set_listener(ListenerState::Full); pair.become_backup(); }, [Up, Up]),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_holder_is_marked_after_its_grace_until_something_shows_a_repair() {
+    fn fail(pair: &mut Pair, milliseconds: u32) {
+        pair.fail_through_vip();
+        pair.wait(milliseconds);
+    }
+    fn start_program(pair: &mut Pair) {
+        pair.set_listener(ListenerState::Missing);
+        pair.begin_hold_with_notify();
+    }
+    // Whether the node is marked, and whether `notify` would be repeated.
+    let read = |pair: &Pair| (pair.own.path.is_marked(), pair.own.path.needs_repeated_notify(pair.now));
+    assert_rows(read, &[
+        ("during the grace", |pair| fail(pair, 200), (false, true)),
+        ("after 0.5 s", |pair| fail(pair, 500), (true, true)),
+        ("clients arrive at the port", |pair| {
+            fail(pair, 100);
+            let served = [pair.own.indicators.ports[0].id].into();
+            pair.node.paths.record_clients(&Clients { served, ..Clients::default() }, pair.now);
+            pair.backup().path_may_serve = true;
+            pair.wait(1000);
+        }, (false, true)),
+        ("no check has ever passed a firewall", |pair| {
+            (pair.own.path.has_answered, pair.backup().has_answered) = (false, false);
+            pair.close_port_on_both();
+            fail(pair, 1000);
+        }, (false, true)),
+        ("a backup keeps the mark", |pair| { fail(pair, 1000); pair.become_backup(); }, (true, false)),
+        ("the listener opens", |pair| {
+            pair.set_listener(ListenerState::Missing);
+            fail(pair, 1000);
+            pair.become_backup();
+            pair.node.paths.host.listeners.0.clear();
+        }, (false, false)),
+        ("another fault of only this node ends", |pair| {
+            pair.lose_gateway();
+            fail(pair, 1000);
+            pair.become_backup();
+            pair.own.reaches_gateway = Some(true);
+        }, (false, false)),
+        ("a move tries the node again", |pair| { fail(pair, 1000); pair.become_backup(); pair.order_move(ME); }, (false, false)),
+        ("notify has 30 s at first", |pair| { pair.begin_hold_with_notify(); fail(pair, 29_000); }, (false, true)),
+        ("and 1.5 s after an answer", |pair| {
+            pair.begin_hold_with_notify();
+            pair.backup().path = Verdict::Up;
+            pair.wait(100);
+            fail(pair, 1500);
+        }, (true, true)),
+        ("a program is left to start", |pair| { start_program(pair); fail(pair, 59_000); }, (false, false)),
+        ("for notify_timeout", |pair| { start_program(pair); fail(pair, 60_000); }, (true, false)),
+        ("not after a failed command", |pair| { start_program(pair); pair.own.path.record_notify(VIP, true); fail(pair, 30_000); }, (true, true)),
+        ("the checks are older than the listener", |pair| {
+            start_program(pair);
+            fail(pair, 45_000);
+            pair.node.paths.host.listeners.0.clear();
+        }, (false, false)),
+        ("the listener has existed during this hold", |pair| {
+            pair.begin_hold_with_notify();
+            pair.set_listener(ListenerState::Missing);
+            fail(pair, 30_000);
+        }, (true, true)),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn an_indicator_counts_against_the_holder_only_with_a_proof() {
+    fn lose_backend_beside_unsteady_node(pair: &mut Pair) {
+        pair.lose_backend();
+        pair.peer.extension.unsteady_services = vec![SERVICE.id()];
+    }
+    // The proven failure, and whether a proof is awaited.
+    let read = |pair: &Pair| {
+        let comparison = pair.own.compare(pair.node.members.get(PEER).unwrap(), &pair.node.context(pair.now));
+        (comparison.first_proven_failure(), comparison.awaits_proof())
+    };
+    assert_rows(read, &[
+        ("both results are confirmed", Pair::fail_check, (Some(TRACKED), false)),
+        ("the other node's run began earlier", |pair| {
+            pair.run_check(false);
+            pair.peer_reports(TRACKED, Verdict::Up).run_age = Some(1_000_000);
+        }, (None, true)),
+        ("this node's run began earlier", |pair| { pair.run_check(false); pair.peer_reports(TRACKED, Verdict::Up).age = 0; }, (None, true)),
+        ("both nodes fail", |pair| { pair.run_check(false); pair.peer_reports(TRACKED, Verdict::Down); }, (None, false)),
+        ("the other node has no result", |pair| { pair.check_backend(false); pair.peer_reports(SERVICE, Verdict::Unknown); }, (None, false)),
+        ("a gateway has been silent for less than 2.5 s", |pair| {
+            pair.own.reaches_gateway = Some(false);
+            pair.peer_reports(GATEWAY, Verdict::Up);
+            pair.wait(2000);
+        }, (None, true)),
+        ("and for longer", Pair::lose_gateway, (Some(GATEWAY), false)),
+        ("a steady node reaches the backends", Pair::lose_backend, (Some(SERVICE), false)),
+        ("its check began in the first 40 ms", |pair| {
+            pair.check_backend(false);
+            pair.peer_reports(SERVICE, Verdict::Up).run_age = Some(70_000);
+        }, (None, true)),
+        ("an unsteady node reaches them", |pair| { lose_backend_beside_unsteady_node(pair); pair.wait(59_000); }, (None, true)),
+        ("for a minute", |pair| { lose_backend_beside_unsteady_node(pair); pair.wait(60_000); }, (Some(SERVICE), false)),
+    ]);
+}
+
+fn read_decision(pair: &Pair) -> Result<Cause, Option<Reason>> {
+    let held_for = Duration::from_secs(30);
+    match decide(
+        &pair.own,
+        HOLD.term,
+        held_for,
+        None,
+        &pair.node.context(pair.now),
+    ) {
+        Decision::HandOver(_, cause) => Ok(cause),
+        Decision::Keep(refusal) => Err(refusal.map(|refusal| refusal.reason)),
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_failing_holder_leaves_at_once() {
+    fn fail_try(pair: &mut Pair) {
+        pair.fail_through_vip();
+        pair.wait(1000);
+        pair.become_backup();
+        pair.become_holder();
+        pair.peer_reports(GATEWAY, Verdict::Down);
+        pair.fail_through_vip();
+        pair.wait(1000);
+    }
+    assert_rows(read_decision, &[
+        ("a healthy holder", |_| (), Err(None)),
+        ("the holder isn't eligible", |pair| pair.own.link = Some(LinkState::Down), Ok(Cause::LinkDown)),
+        ("fewer faults come before the priority", Pair::lose_gateway, Ok(Cause::GatewaySilent)),
+        ("a failed check lowers the priority", Pair::fail_check, Ok(Cause::Priority)),
+        ("preempt = false stops that", |pair| { pair.backup().fitness.preempts = false; pair.fail_check(); }, Err(None)),
+        ("but no move for a fault", |pair| { pair.backup().fitness.preempts = false; pair.lose_gateway(); }, Ok(Cause::GatewaySilent)),
+        ("priority 255 is always first", |pair| { pair.configure(|vip| vip.base_priority = 255); pair.lose_gateway(); }, Err(None)),
+        ("fewer faults move no VIP to a replica", |pair| { pair.peer_reports(TRACKED, Verdict::Down); pair.lose_gateway(); }, Err(None)),
+        ("fewer faults keep a VIP", |pair| { pair.peer_reports(GATEWAY, Verdict::Down); pair.fail_check(); }, Err(None)),
+        ("but not on a replica", |pair| {
+            pair.configure(|vip| vip.follows_primary = true);
+            pair.peer_reports(GATEWAY, Verdict::Down);
+            pair.fail_check();
+        }, Ok(Cause::Priority)),
+        ("an older file stops no escape", |pair| { pair.backup().fitness.has_older_file = true; pair.fail_check(); }, Ok(Cause::Priority)),
+        ("a successor receives the holder", |pair| { pair.backup().reported_holder = None; pair.lose_gateway(); }, Err(Some(Reason::HolderNotReceived))),
+        ("and has results", |pair| {
+            pair.backup().fitness.not_ready = Some(Reason::PortUnchecked);
+            pair.lose_gateway();
+        }, Err(Some(Reason::PortUnchecked))),
+        ("a marked node gets one try", |pair| { pair.mark_peer(); pair.fail_check(); }, Ok(Cause::Priority)),
+        ("the next try waits", |pair| {
+            pair.mark_peer();
+            pair.fail_check();
+            pair.wait(200);
+            pair.own.record_hand_over(PEER, &pair.node.context(pair.now));
+        }, Err(Some(Reason::FailedTry))),
+        ("a failed try ends despite the other node's fault", fail_try, Ok(Cause::PathFailed)),
+        ("unless that has served no clients", |pair| { fail_try(pair); pair.mark_peer(); }, Err(None)),
+        ("a speculative move", |pair| { pair.fail_through_vip(); pair.wait(500); }, Ok(Cause::PathFailed)),
+        ("not while a port may serve", |pair| { pair.backup().path_may_serve = true; pair.fail_through_vip(); pair.wait(500); }, Err(None)),
+        ("not to a node with another fault", |pair| { pair.peer_reports(GATEWAY, Verdict::Down); pair.fail_through_vip(); pair.wait(500); }, Err(None)),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_working_holder_returns_the_vip_slowly() {
+    fn promote(pair: &mut Pair) {
+        pair.backup().effective_priority = 121;
+    }
+    fn delay(pair: &mut Pair) {
+        promote(pair);
+        pair.backup().fitness.preempt_delay = Duration::from_secs(20);
+    }
+    fn lose_four_times(pair: &mut Pair) {
+        promote(pair);
+        for _ in 0..4 {
+            pair.become_backup();
+            pair.become_holder();
+            pair.wait(100);
+        }
+    }
+    assert_rows(read_decision, &[
+        ("a better node", promote, Ok(Cause::Priority)),
+        ("the holder wins a tie", |pair| pair.backup().effective_priority = 120, Err(None)),
+        ("unless an operator has ordered a move", |pair| { pair.backup().effective_priority = 120; pair.order_move(PEER); }, Ok(Cause::Moved)),
+        ("preempt = false", |pair| { promote(pair); pair.backup().fitness.preempts = false; }, Err(None)),
+        ("during preempt_delay", |pair| { delay(pair); pair.wait(19_000); }, Err(Some(Reason::PreemptDelay))),
+        ("after it", |pair| { delay(pair); pair.wait(20_000); }, Ok(Cause::Priority)),
+        ("a move doesn't wait", |pair| { delay(pair); pair.order_move(PEER); }, Ok(Cause::Moved)),
+        ("after 10 s a move is a return", |pair| { delay(pair); pair.order_move(PEER); pair.wait(10_000); }, Err(Some(Reason::PreemptDelay))),
+        ("the back-off", lose_four_times, Err(Some(Reason::BackOff))),
+        ("a drain ends its count", |pair| { lose_four_times(pair); pair.backup().ineligibility = Some(Cause::Drain); pair.wait(100); pair.backup().ineligibility = None; }, Ok(Cause::Priority)),
+        ("a mark", |pair| { promote(pair); pair.mark_peer(); }, Err(None)),
+        ("a newer file", |pair| { promote(pair); pair.give_peer_other_file(&[0, 1]); }, Ok(Cause::Priority)),
+        ("a newer file gives no advantage", |pair| pair.give_peer_other_file(&[0, 1]), Err(None)),
+        ("an older file", |pair| { promote(pair); pair.give_peer_other_file(&[1, 0]); }, Err(None)),
+        ("a file of unknown age", |pair| { promote(pair); pair.give_peer_other_file(&[]); }, Err(None)),
+    ]);
+}
