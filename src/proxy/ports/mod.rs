@@ -265,7 +265,7 @@ impl SourcePorts {
             return;
         }
         let step = self.level_per_port.load(Relaxed);
-        let full = (now + FULL_LEVEL).as_nanos();
+        let full = now.as_nanos() + FULL_LEVEL.as_nanos() as u64;
         let add = |empty_at: u64| Some(full.min(empty_at.max(now.as_nanos()) + step));
         // `add` never refuses.
         let _ = self.bucket(backend).fetch_update(Relaxed, Relaxed, add);
@@ -279,8 +279,8 @@ impl SourcePorts {
         level: Duration,
         now: Time,
     ) -> bool {
-        open < self.max_open.load(Relaxed)
-            && self.bucket(backend).load(Relaxed) < (now + level).as_nanos()
+        let limit = now.as_nanos() + level.as_nanos() as u64;
+        open < self.max_open.load(Relaxed) && self.bucket(backend).load(Relaxed) < limit
     }
 
     #[inline]

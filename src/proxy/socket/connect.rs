@@ -23,6 +23,11 @@ pub(crate) enum StartError {
 
 /// Starts to connect to `address` without waiting for the answer. Without a `source_port` the kernel
 /// chooses one. Fails with [`ConnectFailure::NoPort`] if the kernel refuses that port or finds none.
+#[inline(always)]
+#[expect(
+    clippy::inline_always,
+    reason = "a connect at a low rate needs no code for a source port"
+)]
 pub(crate) fn start(
     address: SocketAddr,
     source_port: Option<u16>,

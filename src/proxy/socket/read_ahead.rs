@@ -26,6 +26,8 @@ const FIRST_LIMIT: usize = 128 * KIB;
 /// The limit has this many sizes. The last one is 1 MiB.
 const STEPS: u8 = 4;
 
+const _: () = assert!(UNLIMITED_START << (STEPS + 1) == PIPE_SIZE);
+
 /// The receive buffer has room for this many bytes when autotuning returns. The kernel grows a buffer
 /// only after a new record of bytes per round trip, which needs a larger buffer than before.
 const FINAL_BUFFER: usize = 4096 * KIB;
@@ -53,11 +55,8 @@ pub(super) struct ReadAhead {
 impl ReadAhead {
     /// The most bytes that the next read may return.
     pub(super) fn read_size(self) -> usize {
-        match self.step {
-            0 => UNLIMITED_START,
-            1..=STEPS => self.limit() / 2,
-            _ => PIPE_SIZE,
-        }
+        // The size doubles with each step: half of the limit, and finally a whole pipe.
+        UNLIMITED_START << self.step
     }
 
     pub(super) fn record_read(&mut self, bytes: usize) {
@@ -84,8 +83,11 @@ impl ReadAhead {
     #[inline]
     fn is_step_due(self, is_source_empty: bool) -> bool {
         let run = usize::from(self.run) * KIB;
+        if run < UNLIMITED_START {
+            return false;
+        }
         match self.step {
-            0 => run >= UNLIMITED_START,
+            0 => true,
             // The target waits for the source. A distant one sends one buffer per round trip.
             1..=STEPS if is_source_empty => run >= self.limit(),
             1..=STEPS => run >= RUN_FACTOR * self.limit(),
