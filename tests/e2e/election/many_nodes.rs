@@ -1,129 +1,96 @@
-//! Thirty nodes: how they find each other, and their CPU time.
-//!
-//! `tests/run --scale` runs this test with a release build, and prints the CPU time per thread.
+//! The largest cluster, with real nodes. `tests/run --scale` runs this test with a release build.
 
-use std::collections::BTreeMap;
 use std::error::Error;
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
-use chinthe_lab::{Lab, Sandbox};
-use rustix::param::clock_ticks_per_second;
+use chinthe_lab::{INTERFACE, Lab, MOST_NODES, Node, Sandbox};
 
-use crate::support::cluster::{CHINTHE, VIP, WAIT_TIMEOUT, holder, members};
+use crate::support::cluster::{VIP, holder, members};
 use crate::support::harness::{Outcome, Test, test_fn};
 
-pub(super) const TESTS: &[Test] = &[test_fn!(thirty_nodes_converge_with_little_cpu_time).heavy()];
+pub(super) const TESTS: &[Test] =
+    &[test_fn!(sixty_four_nodes_converge_send_few_packets_and_fail_over).heavy()];
 
-const NODES: usize = 30;
+/// All nodes share the cores of one machine, so the waits are long.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The duration of the measurement.
-const MEASURED: Duration = Duration::from_secs(10);
+/// The packets are counted for this time.
+const COUNTED: Duration = Duration::from_secs(10);
 
-/// The largest average CPU time of a node in per cent of a core.
-const MOST: f64 = 2.0;
+/// The most packets per second of the holder, which sends each node ten advertisements per second.
+const MOST_OF_HOLDER: f64 = 15.0 * MOST_NODES as f64;
+/// The most packets per second of another node. It must not advertise to all nodes that often.
+const MOST_OF_BACKUP: f64 = 4.0 * MOST_NODES as f64;
 
-fn thirty_nodes_converge_with_little_cpu_time(sandbox: Sandbox) -> Outcome {
-    let began = Instant::now();
-    if cfg!(debug_assertions) {
-        // Thirty daemons in a debug build need more than two cores, so only release builds are
-        // checked.
-        println!("skipped: thirty nodes need a release build: tests/run --scale");
+fn sixty_four_nodes_converge_send_few_packets_and_fail_over(sandbox: Sandbox) -> Outcome {
+    let Ok(program) = env::var("CHINTHE_RELEASE_BUILD") else {
+        // In a debug build, so many daemons need more than two cores.
+        println!("skipped: 64 nodes need a release build: tests/run --scale");
         return Ok(());
-    }
-    let builder = Lab::builder(sandbox).program(CHINTHE).nodes(NODES);
-    let lab = builder.start()?;
-    let arp_monitor = lab.arp_monitor(VIP)?;
+    };
+    let began = Instant::now();
+    let builder = Lab::builder(sandbox).program(program).nodes(MOST_NODES);
+    let lab = builder.hang_timeout(HANG_TIMEOUT).start()?;
     for node in lab.nodes() {
-        lab.wait_for(
-            &format!("{} to see all members alive", node.name()),
-            WAIT_TIMEOUT,
-            || {
-                let members = members(node);
-                members.len() == NODES && members.values().all(|state| state == "alive")
-            },
-        )?;
-        lab.wait_for(
-            &format!("{} to see ha1 hold the VIP", node.name()),
-            WAIT_TIMEOUT,
-            || holder(node).as_deref() == Some("ha1"),
-        )?;
+        let what = format!("{} to see all members alive", node.name());
+        lab.wait_for(&what, TIMEOUT, || {
+            let members = members(node);
+            members.len() == MOST_NODES && members.values().all(|state| state == "alive")
+        })?;
     }
-    println!("{NODES} nodes had converged after {:?}", began.elapsed());
-    let before = costs(&lab)?;
+    await_holder(&lab, lab.nodes(), "ha1")?;
+    println!("the nodes have converged after {:?}", began.elapsed());
+
+    let arp_monitor = lab.arp_monitor(VIP)?;
     let since = Instant::now();
-    lab.wait_for("the time of measurement to pass", MEASURED * 2, || {
-        since.elapsed() >= MEASURED
+    let before = sent_packets(&lab)?;
+    lab.wait_for("the end of the count", TIMEOUT, || {
+        since.elapsed() >= COUNTED
     })?;
-    let after = costs(&lab)?;
-    let elapsed = since.elapsed().as_secs_f64();
-    let mut by_node: BTreeMap<&str, f64> = BTreeMap::new();
-    let mut by_thread: BTreeMap<&str, f64> = BTreeMap::new();
-    for ((node, thread), spent) in &after {
-        let share =
-            100.0 * (spent - before.get(&(*node, thread.clone())).unwrap_or(&0.0)) / elapsed;
-        *by_node.entry(node).or_default() += share;
-        *by_thread.entry(thread).or_default() += share / NODES as f64;
-    }
-    for (thread, share) in &by_thread {
-        println!("{thread:>16} {share:5.2} % of a core on average");
-    }
-    let busiest = by_node
-        .iter()
-        .max_by(|one, other| one.1.total_cmp(other.1))
-        .ok_or("no node")?;
-    let sum = by_node.values().sum::<f64>();
-    println!(
-        "all of a node {:8.2} % of a core on average, at most {:.2} %:",
-        sum / NODES as f64,
-        busiest.1
-    );
-    for ((_, thread), spent) in after.iter().filter(|((node, _), _)| node == busiest.0) {
-        let share =
-            100.0 * (spent - before.get(&(*busiest.0, thread.clone())).unwrap_or(&0.0)) / elapsed;
-        println!("{thread:>16} {share:5.2} % of a core on {}", busiest.0);
-    }
+    let after = sent_packets(&lab)?;
+    let seconds = since.elapsed().as_secs_f64();
+    let counts = after.iter().zip(before);
+    let rates: Vec<f64> = counts
+        .map(|(after, before)| ((after - before) as f64 / seconds).round())
+        .collect();
+    println!("packets per second of each node: {rates:?}");
+    assert!(rates[0] <= MOST_OF_HOLDER);
+    assert!(rates[1..].iter().all(|rate| *rate <= MOST_OF_BACKUP));
+
+    lab.node("ha1")?.power_off()?;
+    await_holder(&lab, &lab.nodes()[1..], "ha2")?;
+    lab.wait_for("ha2 to answer ARP", TIMEOUT, || {
+        arp_monitor.holder().as_deref() == Some("ha2")
+    })?;
     assert_eq!(
         arp_monitor.double_answers(),
         0,
         "{:?}",
         arp_monitor.doubles()
     );
-    assert!(
-        sum / NODES as f64 <= MOST,
-        "a node took {:.2} % of a core",
-        sum / NODES as f64
-    );
     Ok(())
 }
 
-/// The CPU time in seconds of all threads with the same name.
-type Costs<'a> = BTreeMap<(&'a str, String), f64>;
-
-fn costs(lab: &Lab) -> Result<Costs<'_>, Box<dyn Error>> {
-    let mut costs = Costs::new();
-    for node in lab.nodes() {
-        for (process, prefix) in [(node.daemon()?, ""), (node.guard()?, "guard: ")] {
-            for thread in fs::read_dir(format!("/proc/{process}/task"))? {
-                let stat = fs::read_to_string(thread?.path().join("stat"))?;
-                let (name, spent) = spent(&stat).ok_or("a line of /proc that can't be read")?;
-                *costs
-                    .entry((node.name(), format!("{prefix}{name}")))
-                    .or_default() += spent;
-            }
-        }
+fn await_holder(lab: &Lab, observers: &[Node], name: &str) -> Outcome {
+    for node in observers {
+        let what = format!("{} to see {name} hold the VIP", node.name());
+        lab.wait_for(&what, TIMEOUT, || holder(node).as_deref() == Some(name))?;
     }
-    Ok(costs)
+    Ok(())
 }
 
-/// A thread's name and CPU time in seconds.
-fn spent(stat: &str) -> Option<(&str, f64)> {
-    let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
-    // After the name follow the state, ten numbers, and the user and system time.
-    let ticks = fields
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .filter_map(|ticks| ticks.parse::<f64>().ok());
-    Some((name, ticks.sum::<f64>() / clock_ticks_per_second() as f64))
+/// The number of packets that each node's interface has sent.
+fn sent_packets(lab: &Lab) -> Result<Vec<u64>, Box<dyn Error>> {
+    let mut counts = Vec::new();
+    for node in lab.nodes() {
+        let namespace = node.machine().namespace();
+        let table = namespace.within(|| fs::read_to_string("/proc/thread-self/net/dev"))?;
+        // After the name follow eight numbers for received packets, and the sent bytes.
+        let row = table.split_once(&format!("{INTERFACE}:"));
+        let count = row.and_then(|(_, row)| row.split_whitespace().nth(9));
+        counts.push(count.ok_or("no counters of the interface")?.parse()?);
+    }
+    Ok(counts)
 }
