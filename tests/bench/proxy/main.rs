@@ -26,6 +26,7 @@ mod process;
 mod queue;
 mod report;
 mod scale;
+mod sustained;
 #[path = "../../e2e/support/tls.rs"]
 mod tls;
 mod udp;
@@ -119,11 +120,13 @@ struct Options {
     #[arg(long, default_value_t = 1.0)]
     seconds: f64,
     /// Only these modes: requests-64, requests-8, connections, down, up, ping, idle, udp,
-    /// udp-sessions.
+    /// udp-sessions. With `--sustained`: client-closes, backend-closes, fast-downloads, slow-downloads,
+    /// distant-download, udp, and endurance, which runs only if it is named.
     #[arg(long = "mode", value_delimiter = ',')]
     modes: Vec<String>,
     /// Only these contenders: direct, haproxy, haproxy-splice, nginx, tokio, chinthe,
-    /// chinthe-cubic.
+    /// chinthe-cubic. With `--sustained`: haproxy, haproxy-reuse, nginx, nginx-reuse, chinthe,
+    /// chinthe-log, chinthe-kernel.
     #[arg(long = "contender", value_delimiter = ',')]
     contenders: Vec<String>,
     /// Only with the proxy on core 0 and the load on core 1.
@@ -161,6 +164,13 @@ struct Options {
     /// `--seconds`.
     #[arg(long)]
     queue: bool,
+    /// Only measure load that lasts, in network namespaces. A run has nine intervals of ten times
+    /// `--seconds`. The variable `CHINTHE_PROGRAM` names another build of chinthe.
+    #[arg(long)]
+    sustained: bool,
+    /// With `--sustained`: the requests per second, instead of as many as possible.
+    #[arg(long, requires = "sustained", value_parser = clap::value_parser!(u32).range(1..))]
+    rate: Option<u32>,
     /// Write the record.
     #[arg(long)]
     record_instructions: bool,
@@ -198,6 +208,17 @@ fn main() -> Result<()> {
         return instructions::proxy(&arguments[1..]);
     }
     let options = Options::parse();
+    let has_peers = !(options.instructions
+        || options.record_instructions
+        || options.paths
+        || options.scale
+        || options.costs);
+    if has_peers {
+        contenders::prefer_current_haproxy()?;
+    }
+    if options.sustained {
+        return sustained::main(&options);
+    }
     if options.kernel || options.scale || options.local_ports {
         let (rounds, window) = options.rounds_and_window();
         let measure = if options.kernel {

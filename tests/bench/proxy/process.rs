@@ -1,13 +1,16 @@
 //! Measures the CPU time, memory and system calls of processes, and sets their cores.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead, BufReader, Read};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use rustix::fs::{Mode, OFlags};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
 /// A process with its descendants.
@@ -40,6 +43,36 @@ impl Family {
     /// The CPU time so far. It doesn't depend on other programs.
     pub(crate) fn cpu(&self) -> Result<Duration> {
         self.0.iter().map(|id| cpu_clock(*id)).sum()
+    }
+
+    /// The CPU time so far of each process that still runs.
+    pub(crate) fn cpu_by_process(&self) -> BTreeMap<u32, Duration> {
+        let times = self
+            .0
+            .iter()
+            .filter_map(|id| Some((*id, cpu_clock(*id).ok()?)));
+        times.collect()
+    }
+
+    /// The bytes that wait in the processes' pipes.
+    pub(crate) fn bytes_in_pipes(&self) -> u64 {
+        let measure = |path: &Path| {
+            let pipe = fs::metadata(path)
+                .ok()
+                .filter(|file| file.file_type().is_fifo())?;
+            let end = rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty());
+            Some((pipe.ino(), rustix::io::ioctl_fionread(end.ok()?).ok()?))
+        };
+        let directories = self
+            .0
+            .iter()
+            .flat_map(|id| fs::read_dir(format!("/proc/{id}/fd")));
+        let descriptors = directories.flatten().flatten();
+        // Both ends of a pipe have the same inode.
+        let pipes: BTreeMap<u64, u64> = descriptors
+            .filter_map(|entry| measure(&entry.path()))
+            .collect();
+        pipes.values().sum()
     }
 
     /// The proportional memory (PSS) in bytes.
