@@ -184,7 +184,9 @@ impl Builder {
                 prepare_host: self.sandbox.prepare_host,
             };
             let log = Log::new(&name);
-            nodes.push(Node::new(machine(&name, address)?, launch, log));
+            let machine = machine(&name, address)?;
+            machine.add_gateway()?;
+            nodes.push(Node::new(machine, launch, log));
         }
         let lab = Lab {
             nodes,

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -269,7 +269,7 @@ impl Node {
         self.signal(self.daemon()?, Signal::STOP)
     }
 
-    /// Stops daemon and guard with `SIGSTOP`, as if the machine is paused.
+    /// Stops daemon and guard with `SIGSTOP`. The kernel still answers.
     pub fn stop_both(&self) -> Result<(), LabError> {
         let daemon = self.daemon()?;
         let guard = self.guard()?;
@@ -283,6 +283,26 @@ impl Node {
             self.signal(process, Signal::CONT)?;
         }
         Ok(())
+    }
+
+    /// Pauses the whole machine for `time`, as a hypervisor does for a snapshot: its processes stop,
+    /// and no packet passes. The link stays up, and the clock runs.
+    pub fn pause(&self, time: Duration) -> Result<(), LabError> {
+        let paused = processes::in_network(&self.machine.namespace());
+        let signal_all = |signal| {
+            for process in &paused {
+                // An error means that the process has ended.
+                let _ = kill_process(*process, signal);
+            }
+        };
+        let ends_at = Instant::now() + time;
+        self.machine.cut_off(true)?;
+        signal_all(Signal::STOP);
+        self.log.note("paused");
+        holds_within(ends_at.saturating_duration_since(Instant::now()), || false);
+        let connected = self.machine.cut_off(false);
+        signal_all(Signal::CONT);
+        connected
     }
 
     /// Waits until the launcher has ended. Usually the daemon has ended before.

@@ -1,6 +1,6 @@
 //! A machine of the lab: namespaces, an address, and a cable (veth pair) to the switch.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -53,6 +53,8 @@ pub struct Machine {
     address: Ipv4Addr,
     switch: Rc<Switch>,
     run: PathBuf,
+    /// The machine gets its default routes again with its interface and its own addresses.
+    has_gateway: Cell<bool>,
     /// Replaced at every boot.
     inside: RefCell<Inside>,
 }
@@ -68,6 +70,8 @@ struct Inside {
 pub(crate) struct Switch {
     links: Links,
     runtime: Arc<Runtime>,
+    /// The address of the switch's own namespace, which is the nodes' gateway.
+    hub: Ipv4Addr,
     /// The machines for which all others have permanent neighbour entries.
     permanent: Vec<Ipv4Addr>,
 }
@@ -92,13 +96,22 @@ impl Switch {
         for name in [Self::NAME, Self::ISLAND, Self::NOWHERE] {
             links.add_bridge(name, mac(hub))?;
         }
+        // Linux answers ARP for its addresses on all interfaces, so a machine that is cut off would
+        // still reach its gateway.
+        links.disable_arp(Self::ISLAND)?;
+        links.disable_arp(Self::NOWHERE)?;
         links.add_address(Self::NAME, hub.into(), PREFIX)?;
         links.add_address(Self::NAME, ipv6(hub).into(), PREFIX_IPV6)?;
         Ok(Self {
             links,
             runtime,
+            hub,
             permanent,
         })
+    }
+
+    fn gateways(&self) -> [IpAddr; 2] {
+        [self.hub.into(), ipv6(self.hub).into()]
     }
 }
 
@@ -118,6 +131,7 @@ impl Machine {
             address,
             switch: Rc::clone(switch),
             run,
+            has_gateway: Cell::new(false),
             inside: RefCell::new(inside),
         })
     }
@@ -179,12 +193,41 @@ impl Machine {
         self.inside.borrow().links.carrier(INTERFACE)
     }
 
-    /// Adds an address to the interface.
+    /// Gives the machine default routes for IPv4 and IPv6, through 192.168.56.1 and `fd56::1`. That
+    /// gateway answers ARP and ND, and leads nowhere. Each node has it from the start.
+    pub fn add_gateway(&self) -> Result<(), LabError> {
+        self.has_gateway.set(true);
+        self.restore_gateway()
+    }
+
+    /// Undoes [`add_gateway`](Self::add_gateway), also for later boots.
+    pub fn remove_gateway(&self) -> Result<(), LabError> {
+        self.has_gateway.set(false);
+        for gateway in self.switch.gateways() {
+            self.inside.borrow().links.remove_default_route(gateway)?;
+        }
+        Ok(())
+    }
+
+    fn restore_gateway(&self) -> Result<(), LabError> {
+        if self.has_gateway.get() {
+            for gateway in self.switch.gateways() {
+                self.inside.borrow().links.set_default_route(gateway)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds an address to the interface. The machine's own IPv4 address comes with its default
+    /// route, as from DHCP: the kernel has removed that route together with the address.
     pub fn add_address(&self, address: impl Into<IpAddr>, prefix: u8) -> Result<(), LabError> {
-        self.inside
-            .borrow()
-            .links
-            .add_address(INTERFACE, address.into(), prefix)
+        let address = address.into();
+        let links = &self.inside.borrow().links;
+        links.add_address(INTERFACE, address, prefix)?;
+        if address == self.address && self.has_gateway.get() {
+            links.set_default_route(self.switch.hub.into())?;
+        }
+        Ok(())
     }
 
     /// Removes an address from the interface, if it is there.
@@ -261,7 +304,8 @@ impl Machine {
             &self.switch,
             &inside.space,
             &inside.links,
-        )
+        )?;
+        self.restore_gateway()
     }
 
     /// Renames an interface. It keeps its addresses.
@@ -339,7 +383,7 @@ impl Machine {
     pub fn boot(&self) -> Result<(), LabError> {
         *self.inside.borrow_mut() =
             Inside::boot(&self.name, self.address, &self.run, &self.switch)?;
-        Ok(())
+        self.restore_gateway()
     }
 
     /// The command that enters the machine from the host, given the lab's process id there.

@@ -1,7 +1,7 @@
 //! Network interfaces, addresses, routes and neighbours by netlink.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +62,15 @@ impl Links {
         self.wait(
             format!("add the bridge {name}"),
             self.handle.link().add(bridge).execute(),
+        )
+    }
+
+    /// Keeps this namespace from answering ARP requests that arrive at an interface.
+    pub(crate) fn disable_arp(&self, name: &str) -> Result<(), LabError> {
+        let link = LinkUnspec::new_with_name(name).arp(false).build();
+        self.wait(
+            format!("switch ARP off on {name}"),
+            self.handle.link().set(link).execute(),
         )
     }
 
@@ -218,6 +227,19 @@ impl Links {
         })
     }
 
+    /// Sets the default route of the IP version of `gateway`.
+    pub(crate) fn set_default_route(&self, gateway: IpAddr) -> Result<(), LabError> {
+        let request = self.handle.route().add(default_route(gateway)).replace();
+        self.wait(format!("route through {gateway}"), request.execute())
+    }
+
+    pub(crate) fn remove_default_route(&self, gateway: IpAddr) -> Result<(), LabError> {
+        self.wait(
+            format!("remove the route through {gateway}"),
+            self.handle.route().del(default_route(gateway)).execute(),
+        )
+    }
+
     /// Rejects packets to `address` with "host unreachable".
     pub(crate) fn add_unreachable_route(&self, address: Ipv4Addr) -> Result<(), LabError> {
         let request = self.handle.route().add(unreachable(address)).replace();
@@ -292,6 +314,13 @@ impl Links {
             };
             LabError::System { doing, source }
         })
+    }
+}
+
+fn default_route(gateway: IpAddr) -> RouteMessage {
+    match gateway {
+        IpAddr::V4(ip) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(ip).build(),
+        IpAddr::V6(ip) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(ip).build(),
     }
 }
 

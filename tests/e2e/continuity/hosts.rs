@@ -472,6 +472,7 @@ fn add_bridges(lab: &Lab) -> Outcome {
             &format!("link add eth1 up address 02:00:00:00:01:{last} type bridge mcast_snooping 0"),
             "link set card master eth1 up",
             &format!("address add {address}/24 dev eth1"),
+            "route add default via 192.168.56.1",
         ] {
             ip(machine, command)?;
         }

@@ -564,6 +564,7 @@ fn the_routes_of_a_draining_vip_take_only_its_own_packets(sandbox: Sandbox) -> O
     )?;
     let ha1 = cluster.lab.machine("ha1")?;
     let ip = |arguments: &str| ha1.command("ip").args(arguments.split(' ')).succeed();
+    ha1.remove_gateway()?;
     ip(&format!("route add default via {other} metric 100"))?;
     let rules = ip("rule")?;
     let open = cluster.connect("client", 1)?;

@@ -108,6 +108,9 @@ fn a_vip_on_a_vlan_on_a_bond_outlasts_a_slave_and_moves_to_a_bridge_and_back(
     )?;
     run(bonded, &format!("{VLAN_ON_BOND}{ADDRESSES}"))?;
     run(lab.machine("ha2")?, &format!("{BRIDGE}{ADDRESSES}"))?;
+    for node in lab.nodes() {
+        node.machine().add_gateway()?;
+    }
     let (cluster, sessions) = start(lab)?;
     let ha1 = cluster.node("ha1")?;
     let ha2 = cluster.node("ha2")?;

@@ -73,7 +73,7 @@ fn a_gateway_and_a_neighbour_that_ignore_announcements_find_the_new_holder(
         )?;
         ip(
             node.machine(),
-            &format!("route add default via {}", gateway.ipv6()),
+            &format!("route replace default via {}", gateway.ipv6()),
         )?;
         node.start()?;
     }
@@ -117,7 +117,7 @@ fn a_vip_works_beside_another_interface_in_its_subnet_under_both_filters(
         )?;
         ip(
             node.machine(),
-            &format!("route add default via {} dev eth1", gateway.address()),
+            &format!("route replace default via {} dev eth1", gateway.address()),
         )?;
         host::set(node.machine(), "ipv4/conf/all/arp_filter", "1")?;
     }

@@ -26,9 +26,10 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_reload_and_an_upgrade_change_them_and_the_status_names_a_refused_one).long(),
 ];
 
-/// The gateways are reached only through the VIP's subnets.
+/// The gateways are reached only through the VIP's subnets. An IPv6 route needs another metric than
+/// the host's own default route.
 fn config() -> String {
-    let routes = "routes = [{ to = '198.51.100.0/24', via = '203.0.113.9' }, { to = 'default', via = '2001:db8:1::1' }]";
+    let routes = "routes = [{ to = '198.51.100.0/24', via = '203.0.113.9' }, { to = 'default', via = '2001:db8:1::1', metric = 100 }]";
     DEFAULT_CONFIG
         .with_addresses("'192.168.56.69', '203.0.113.10/29', '2001:db8:1::10/64'")
         .with_options("vip.0", routes)

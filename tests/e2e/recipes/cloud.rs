@@ -91,7 +91,7 @@ fn start_provider(lab: &Lab, provider: &Machine) -> Outcome {
             let gateway = provider.address().to_string();
             machine
                 .command("ip")
-                .args(["route", "add", "default", "via", &gateway])
+                .args(["route", "replace", "default", "via", &gateway])
                 .succeed()?;
         }
     }

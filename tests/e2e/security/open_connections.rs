@@ -157,7 +157,6 @@ impl Target {
             .without_daemons()
             .start()?;
         racks::connect_client(&lab, 1500)?;
-        racks::connect_segment(&lab)?;
         let listen = || TcpListener::bind((Ipv6Addr::UNSPECIFIED, BACKEND_PORT));
         let backend = lab.machine("web1")?.namespace().within(listen)?;
         let capture = |protocol: i32| {

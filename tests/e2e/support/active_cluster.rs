@@ -54,9 +54,8 @@ impl Cluster<BehindRouter> {
             .without_daemons()
             .start()?;
         racks::connect_client(&lab, mtu)?;
-        match speaker {
-            Some(speaker) => racks::connect_racks(&lab, speaker)?,
-            None => racks::connect_segment(&lab)?,
+        if let Some(speaker) = speaker {
+            racks::connect_racks(&lab, speaker)?;
         }
         serve_echoes(&lab)?;
         let is_routed = speaker.is_some();

@@ -113,18 +113,6 @@ pub(crate) fn connect_client(lab: &Lab, mtu: u32) -> Outcome {
     Ok(())
 }
 
-/// Lets the nodes reach the client through the hub's address on their own segment.
-pub(crate) fn connect_segment(lab: &Lab) -> Outcome {
-    for node in lab.nodes() {
-        let routes = "ip route add default via 192.168.56.1; ip route add default via fd56::1";
-        node.machine()
-            .command("sh")
-            .args(["-ec", routes])
-            .succeed()?;
-    }
-    Ok(())
-}
-
 /// Gives each node a subnet and a routing daemon with the file of `config/bgp`. Returns when all
 /// sessions are up.
 pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
@@ -142,6 +130,7 @@ pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
     }
     let mut router = ROUTER.to_owned();
     for (number, node) in (1..).zip(lab.nodes()) {
+        node.machine().remove_gateway()?;
         connect(node.machine(), number)?;
         host::open(node, &["tcp dport 179".into(), "udp dport 3784".into()])?;
         for (family, address) in [
