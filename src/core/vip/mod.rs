@@ -238,8 +238,12 @@ impl VipInstance {
         }
     }
 
-    /// This node's results of the VIP's indicators that have no separate runs.
+    /// This node's results of the VIP's indicators that have no separate runs. A witness has none.
     pub(crate) fn measure(&mut self, context: &Context<'_>) -> Vec<Sample> {
+        // The guard of a witness has no VIPs, so it reports neither their interfaces nor their gateways.
+        if context.node.settings.witness {
+            return Vec::new();
+        }
         let term = self.is_holding().then_some(self.term());
         self.candidate.measure(term, context)
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use chinthe_lab::{Lab, LabError, Sandbox};
+use chinthe_lab::{Lab, LabError, Sandbox, holds_within};
 
 use crate::support::cluster::{
     self, BELOW_HANG_TIMEOUT, Cluster, LEASE, LONG_HANG_TIMEOUT, SEED, WAIT_TIMEOUT, file, has_vip,
@@ -10,6 +10,7 @@ use crate::support::cluster::{
 };
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::problems;
 use crate::support::program::Program;
 use crate::support::reload;
 
@@ -135,6 +136,14 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
     assert_eq!(status["vips"][0]["state"], "initialize", "{status}");
     assert_eq!(status["services"], serde_json::json!([]), "{status}");
     assert_eq!(status["members"][2]["witness"], true, "{status}");
+    // A fault of the gateway would be proven after 2.5 s.
+    let has_problem =
+        || problems(ha3).is_ok_and(|found| found.iter().any(|(kind, _)| kind == "path_fails"));
+    assert!(
+        !holds_within(Duration::from_secs(4), has_problem),
+        "{:?}",
+        problems(ha3)
+    );
     cluster.moves_to("ha2", |lab| lab.node("ha1")?.power_off())?;
     let ha2 = cluster.node("ha2")?;
     let status = ha2.status()?;
