@@ -412,6 +412,40 @@ fn the_link_of_another_vip_does_not_matter() {
 }
 
 #[test]
+fn a_holder_keeps_its_connections_through_each_kind_of_network_pause() {
+    let link = |vip, state| Input::Link {
+        vip,
+        state,
+        mac: Mac([2; 6]),
+    };
+    let removal = Input::HoldLost {
+        vip: VIP,
+        cause: Cause::AddressRemoved,
+    };
+    for inputs in [
+        vec![link(VIP, LinkState::Down)],
+        vec![link(VIP, LinkState::WithoutAddress)],
+        vec![link(VIP, LinkState::AddressRefused)],
+        vec![removal, link(VIP, LinkState::WithoutAddress)],
+        vec![link(VipId(2), LinkState::WithoutAddress)],
+    ] {
+        let mut group = settings(101, &["web1"], &[]);
+        group.vips[0].leader = Some(VIP);
+        group.vips.push(VipSettings {
+            id: VipId(2),
+            name: "vi_2".into(),
+            ..group.vips[0].clone()
+        });
+        let mut node = TestNode::holding(group);
+        let description = format!("{inputs:?}");
+        for input in inputs {
+            node.handle(input);
+        }
+        assert!(node.core.vips()[0].is_in_ring(), "{description}");
+    }
+}
+
+#[test]
 fn a_backend_after_its_maintenance_does_not_make_the_node_wait() {
     let mut node = TestNode::holding(settings(101, &["web1", "web2"], &[]));
     let set = |state, milliseconds| Input::Override {

@@ -166,11 +166,16 @@ impl Cause {
         )
     }
 
-    /// Whether the node has lost its network, which may only be a pause.
+    /// Whether the node has lost its network, which may only be a pause. A restart of the network
+    /// service can remove the node's own addresses, or switch IPv6 off, while the link stays up.
     pub(crate) const fn is_network_fault(self) -> bool {
         matches!(
             self,
-            Self::LinkDown | Self::ClientsUnreachable | Self::Isolated
+            Self::LinkDown
+                | Self::WithoutAddress
+                | Self::AddressRefused
+                | Self::ClientsUnreachable
+                | Self::Isolated
         )
     }
 

@@ -95,6 +95,8 @@ pub(crate) struct Disadvantage {
 pub(super) struct Group {
     /// This node isn't eligible for one of the group's VIPs.
     pub(super) has_ineligible_vip: bool,
+    /// This node has lost the network of one of the group's VIPs.
+    pub(super) lacks_network: bool,
     /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
     /// See [`Fitness::hidden_faults`].

@@ -38,6 +38,16 @@ impl Candidate {
         };
     }
 
+    /// Whether this node isn't eligible because it has lost the network of the VIP, or of another VIP
+    /// of its group. That may only be a pause.
+    pub(crate) fn lacks_network(&self) -> bool {
+        match self.ineligibility {
+            Some(Cause::Group) => self.group.lacks_network,
+            Some(cause) => cause.is_network_fault(),
+            None => false,
+        }
+    }
+
     /// Why the node or its interface can't have the VIP, apart from tracked services and checks.
     /// The first reason that applies counts.
     pub(super) fn host_ineligibility(&self, context: &Context<'_>) -> Option<Cause> {

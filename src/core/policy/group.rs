@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 
 use super::candidate::{Candidate, Group};
-use crate::model::{LinkState, MemberId, VipId};
+use crate::model::{Cause, LinkState, MemberId, VipId};
 use crate::node::Context;
 
 /// Combines the states of the VIPs of each group, and stores the result in each of them. Each VIP
@@ -23,9 +23,12 @@ pub(crate) fn update(vips: Vec<(&mut Candidate, Option<MemberId>)>, context: &Co
         let group = groups.entry(vip.settings.leader).or_default();
         // A VIP that a reload has just added has no state of its interface yet. That must not make
         // the node ineligible for the rest of the group.
-        let is_host_ineligible = vip.link.is_some() && vip.host_ineligibility(context).is_some();
-        if is_host_ineligible || vip.hold_down_at(context.now).is_some() {
+        let host_ineligibility = vip.link.and(vip.host_ineligibility(context));
+        if host_ineligibility.is_some() || vip.hold_down_at(context.now).is_some() {
             group.has_ineligible_vip = true;
+        }
+        if host_ineligibility.is_some_and(Cause::is_network_fault) {
+            group.lacks_network = true;
         }
         if vip.link == Some(LinkState::Partial) {
             group.is_partial = true;

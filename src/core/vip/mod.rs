@@ -364,13 +364,14 @@ impl VipInstance {
         Facts {
             vip: self.settings(),
             ineligibility,
+            lacks_network: self.candidate.lacks_network(),
             holder: self.holder(context).filter(|id| *id != context.me),
             may_serve: self.settings().is_all_active
                 && ineligibility.is_none()
                 && !self.ring_view.is_refused,
             ring_works: self.ring_view.works(),
             awaits_holder: self.ring_view.awaits_holder,
-            released_at: self.released.map(|(at, _)| at),
+            released: self.released,
         }
     }
 

@@ -3,7 +3,7 @@
 //! ```text
 //!   Absent ──> Holding ──> Draining ──> Resetting ──> Absent
 //!     │          │ ├─────> Paused ──> Draining, Lost
-//!     │          │ └─────> Lost ────> Resetting
+//!     │          │ └─────> Lost ────> Resetting, Paused
 //!     └──────────┴───────> Serving ─> Draining, Paused
 //! ```
 //!
@@ -72,6 +72,8 @@ pub(super) struct Facts<'a> {
     pub(super) vip: &'a VipSettings,
     /// Why this node isn't eligible.
     pub(super) ineligibility: Option<Cause>,
+    /// The reason is a network fault, which may only be a pause.
+    pub(super) lacks_network: bool,
     /// The other node that holds the VIP.
     pub(super) holder: Option<MemberId>,
     /// The VIP has `active = "all"`, and this node is eligible and can pass packets on.
@@ -79,14 +81,8 @@ pub(super) struct Facts<'a> {
     pub(super) ring_works: bool,
     /// This node has taken the VIP from a silent holder that may still return.
     pub(super) awaits_holder: bool,
-    /// When this node's last hold has ended.
-    pub(super) released_at: Option<Time>,
-}
-
-impl Facts<'_> {
-    fn lacks_network(self) -> bool {
-        self.ineligibility.is_some_and(Cause::is_network_fault)
-    }
+    /// When and why this node's last hold has ended.
+    pub(super) released: Option<(Time, Cause)>,
 }
 
 impl Presence {
@@ -151,7 +147,7 @@ impl Presence {
             ends_at,
             ..Drain::default()
         };
-        if facts.lacks_network() {
+        if facts.lacks_network {
             let until = context.now + context.node.timing.failback();
             Self::Paused { until, drain }
         } else {
@@ -170,7 +166,7 @@ impl Presence {
         let now = context.now;
         let timing = context.node.timing;
         if let Self::Paused { until, drain } = self
-            && facts.lacks_network()
+            && facts.lacks_network
             && now.since(drain.since) < timing.hang_timeout
         {
             *until = now + timing.failback();
@@ -204,7 +200,10 @@ impl Presence {
                 paused_until: *until,
             }),
             _ if facts.may_serve => Some(Self::SERVING),
-            Self::Lost => facts.holder.map(|_| resetting),
+            Self::Lost => match end_of_network_restart(facts, context) {
+                Some(ends_at) => Some(Self::leaving(Some(ends_at), facts, context)),
+                None => facts.holder.map(|_| resetting),
+            },
             Self::Paused { .. } | Self::Draining(_) if is_stopping => Some(resetting),
             Self::Paused { until, drain } if now >= *until => Some(Self::Draining(drain.clone())),
             Self::Paused { drain, .. } => drain.is_overdue(now).then_some(Self::Lost),
@@ -236,8 +235,8 @@ impl Presence {
             Self::Serving { paused_until } => {
                 let has_moved = facts.holder.is_some() && now >= *paused_until;
                 let has_held = facts
-                    .released_at
-                    .is_some_and(|at| now.since(at) < vip.drain_timeout);
+                    .released
+                    .is_some_and(|(at, _)| now.since(at) < vip.drain_timeout);
                 cuts.services = has_moved && has_held && !facts.ring_works;
                 cuts.programs = Reset {
                     stranded: true,
@@ -289,7 +288,7 @@ impl Drain {
 
     /// Stops waiting for a holder if there is one, and cuts the services that have just expired.
     fn update(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
-        if facts.holder.is_some() && !facts.lacks_network() {
+        if facts.holder.is_some() && !facts.lacks_network {
             self.ends_at = None;
         }
         if !facts.vip.has_service() {
@@ -318,13 +317,22 @@ fn time_without_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Durati
     let vip = facts.vip;
     match facts.ineligibility? {
         // The network may return within `hang_timeout`, and the connections could then continue.
-        cause if cause.is_network_fault() => Some(context.node.timing.hang_timeout),
+        _ if facts.lacks_network => Some(context.node.timing.hang_timeout),
         _ if !has_failed_check(vip, context) => None,
         // Keep the connections at `local_ports`: the tracked check may recover, or another node may
         // become able to take the VIP.
         _ if vip.has_local_ports() => Some(vip.drain_timeout.max(RESET_TIME)),
         _ => Some(RESET_TIME),
     }
+}
+
+/// Until when a node waits for its network, if it has lost the VIP's addresses and then its own ones.
+/// A restart of the network service removes both, and the guard reports the VIP's first.
+fn end_of_network_restart(facts: Facts<'_>, context: &Context<'_>) -> Option<Time> {
+    let (released_at, cause) = facts.released?;
+    let ends_at = released_at + context.node.timing.hang_timeout;
+    let is_restart = cause == Cause::AddressRemoved && facts.lacks_network;
+    (is_restart && context.now < ends_at).then_some(ends_at)
 }
 
 /// Whether a tracked `[[check]]` has a result that makes this node ineligible, as a failed one

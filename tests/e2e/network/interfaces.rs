@@ -1,13 +1,14 @@
 //! Interfaces and addresses that disappear, come back and change while the daemons run.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use chinthe_lab::{LabError, Sandbox, holds_within};
+use chinthe_lab::{ConfigSource, LabError, Sandbox, holds_within};
 
 use crate::support::cluster::{
     self, Cluster, DEFAULT_CONFIG, FAILOVER, WAIT_TIMEOUT, has_address, has_vip, sum,
 };
+use crate::support::echo::assert_all_survive;
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::problems::await_problem;
@@ -18,6 +19,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(the_vip_leaves_a_renamed_interface_and_comes_back_with_the_name).long(),
     test_fn!(a_new_mac_address_is_announced_at_once).long(),
     test_fn!(a_node_without_its_own_address_hands_over_until_it_is_back).long(),
+    test_fn!(connections_outlast_a_short_loss_of_the_own_addresses).long(),
     test_fn!(the_vip_stays_when_the_own_address_is_set_again_at_once).long(),
     test_fn!(a_node_whose_address_was_replaced_stays_a_member).long(),
     test_fn!(a_node_ends_to_get_its_name_when_its_address_arrives).long(),
@@ -85,6 +87,28 @@ fn a_node_without_its_own_address_hands_over_until_it_is_back(sandbox: Sandbox) 
     cluster.moves_to("ha1", |_| ha1.add_address(ha1.address(), 24))?;
     cluster.await_home()?;
     cluster.assert_one_answerer();
+    Ok(())
+}
+
+/// The VIP has both IP versions, so the node can still have one of its addresses.
+fn connections_outlast_a_short_loss_of_the_own_addresses(sandbox: Sandbox) -> Outcome {
+    let builder = cluster::default_cluster(sandbox).config(ConfigSource::Proxied);
+    let cluster = Cluster::of(builder.hang_timeout(cluster::LONG_HANG_TIMEOUT))?;
+    let ha1 = cluster.lab.machine("ha1")?;
+    let sessions = cluster.lab.sessions(8)?;
+    let ipv4 = (IpAddr::from(ha1.address()), 24);
+    let ipv6 = (IpAddr::from(ha1.ipv6()), 64);
+    for lost in [&[ipv6][..], &[ipv4, ipv6]] {
+        cluster.moves_to("ha2", |_| {
+            lost.iter().try_for_each(|(ip, _)| ha1.remove_address(*ip))
+        })?;
+        for (ip, prefix) in lost {
+            ha1.add_address(*ip, *prefix)?;
+        }
+        cluster.await_home()?;
+        cluster.await_progress(&sessions)?;
+    }
+    assert_all_survive(sessions);
     Ok(())
 }
 
