@@ -776,3 +776,29 @@ fn an_address_owner_is_refused_with_a_majority() {
     let text = owner.replace("[cluster.nodes]", "quorum = 'majority'\n[cluster.nodes]");
     assert!(errors(&text).starts_with("error: F:18:12: priority 255 excludes `quorum"));
 }
+
+#[test]
+fn the_hang_timeout_covers_the_longest_dead_interval_and_a_group_shares_its_longest() {
+    let parse = |cluster: &str, dead_interval: &str| {
+        let text = format!(
+            "[cluster]\nname = 'c'\nseeds = []\n{cluster}\n\
+             [[vip]]\nname = 'a'\naddress = '10.0.0.1'\ninterface = 'eth0'\ngroup = 'g'\n\
+             [[vip]]\nname = 'b'\naddress = '10.0.0.2'\ninterface = 'eth0'\ngroup = 'g'\n\
+             dead_interval = '{dead_interval}'"
+        );
+        chinthe_config::parse(&text, "F").map(|(config, _)| config)
+    };
+    for (cluster, dead_interval, seconds) in [
+        ("", "1s", 2),
+        ("", "6s", 6),
+        ("hang_timeout = '7s'", "6s", 7),
+    ] {
+        let config = parse(cluster, dead_interval).expect("the file is valid");
+        assert_eq!(config.cluster.hang_timeout.as_secs(), seconds);
+        assert_eq!(config.vips[0].dead_interval, config.vips[1].dead_interval);
+    }
+    let error = parse("hang_timeout = '2s'", "3s").expect_err("the timeout is too short");
+    let expected =
+        "F:4:16: `hang_timeout` is shorter than the longest `dead_interval`, which is 3s";
+    assert!(error.to_string().contains(expected), "{error}");
+}

@@ -295,7 +295,7 @@ settings! {
     CLUSTER_WITNESS: Vec<String> = "cluster.witness", Kind::List(&Kind::Name), Commented("[\"ha3\"]"), Restart,
         "Nodes that only vote. They hold no virtual IP, proxy nothing and need no `interface`.";
     CLUSTER_HANG_TIMEOUT: Duration = "cluster.hang_timeout", Kind::Duration(SHORTEST_HANG_TIMEOUT, LONGEST_HANG_TIMEOUT), Default("\"2s\""), Reload,
-        "How long a daemon may hang on a machine that still answers on the network, before its virtual IPs move. A dead machine or a killed daemon is replaced at once. With `quorum = \"majority\"` this is also about how long a vote stays valid, so a dead machine is replaced only after this time.";
+        "How long a daemon may hang on a machine that still answers on the network, before its virtual IPs move. It can't be shorter than a `vip.dead_interval`, and the default rises to the longest one. A killed daemon is replaced at once, and a dead machine after `vip.dead_interval`. With `quorum = \"majority\"` this is also about how long a vote stays valid, so a dead machine is replaced only after this time.";
     CLUSTER_NODES: PerNode<IpAddr> = "cluster.nodes", Kind::ByNode(&Kind::Address), Optional("ha1 = \"192.168.56.21\"\nha2 = \"192.168.56.22\""), Restart,
         "Names and addresses of nodes. A node that is not listed may join, too, and has its hostname as its name. With `quorum = \"majority\"` only the listed nodes vote and hold virtual IPs, and the list changes by one node at a time.";
 
@@ -384,6 +384,8 @@ settings! {
         "The base priority, 1 to 254: for all nodes, or per node: { ha1 = 101 }; other nodes have 100. 255 is for the node whose own address this is (VRRP's address owner).";
     VIP_ADVERTISEMENT_INTERVAL: Duration = "vip.advertisement_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_ADVERTISEMENT), Default("\"100ms\""), Reload,
         "How often each node sends its state to the others, 10ms to 40s. After 1.5 intervals of silence the others suspect that the holder has failed.";
+    VIP_DEAD_INTERVAL: Option<Duration> = "vip.dead_interval", Kind::Duration(SHORTEST_ADVERTISEMENT, LONGEST_HANG_TIMEOUT), Commented("\"2s\""), Reload,
+        "How long the other nodes wait for a holder whose machine is silent, up to 10s. A pause of the machine, as for a snapshot, moves nothing if it is shorter than this by `advertisement_interval` and 100ms. A failover after a power loss takes this long; stops, crashes and planned moves don't wait. The longest value in a `group` applies to the whole group. Default and minimum: 1.5 times `advertisement_interval`.";
     VIP_PREEMPT: PerNode<bool> = "vip.preempt", Kind::PerNode(&Kind::Flag), Default("true"), Reload,
         "Whether a node takes the virtual IP from a running holder with a lower priority: for all nodes, or per node: { ha2 = false }.";
     VIP_PREEMPT_DELAY: PerNode<Duration> = "vip.preempt_delay", Kind::PerNode(&Kind::Duration(MILLISECOND, LONGEST_INTERVAL)), Commented("\"30s\""), Reload,

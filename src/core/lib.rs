@@ -71,7 +71,7 @@ pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, InputKind, MemberGossip, Output, Transfers};
 pub use self::members::{
     Absence, Advertising, BLOCKED_INTERVALS, Member, MemberState, Members, Named, NodeRecord,
-    Roster, Views,
+    Roster, Views, suspect_after,
 };
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};

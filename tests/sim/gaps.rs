@@ -51,7 +51,7 @@ impl Row {
         let timing = common.timing();
         let probes = timing.probe_interval() * 10;
         let has_probes = common.probe_method == ProbeMethod::Arp;
-        let mut silence = timing.interval * 3 / 2 + probes;
+        let mut silence = common.dead_interval.unwrap_or(timing.interval * 3 / 2) + probes;
         if !has_probes {
             silence += timing.stale_time();
         }

@@ -20,6 +20,8 @@ use crate::kernel::Kernel;
 pub(crate) struct Common {
     pub(crate) interval: Duration,
     pub(crate) hang_timeout: Duration,
+    /// At most `hang_timeout`.
+    pub(crate) dead_interval: Option<Duration>,
     /// The number of VIPs. They have the same settings.
     pub(crate) vips: usize,
     /// The number of addresses of each VIP.
@@ -110,6 +112,7 @@ impl Common {
         Self {
             interval,
             hang_timeout: Duration::from_millis(250),
+            dead_interval: None,
             vips: 1,
             addresses: 1,
             drain_time: Duration::ZERO,
@@ -457,6 +460,7 @@ pub(crate) fn settings(index: usize, machines: &[Machine], common: &Common) -> S
         base_priority: if is_witness { 1 } else { node.base_priority },
         highest_priority,
         advertisement_interval: common.interval,
+        dead_interval: common.dead_interval,
         name: vip_name(vip),
         preempt_policy: PreemptPolicy {
             preempt: node.preempt,

@@ -179,6 +179,63 @@ fn each_fault_of_the_holder_ends_within_its_limit_at_both_hang_timeouts() {
     }
 }
 
+/// Three nodes with `dead_interval = "3s"`, and the `hang_timeout` that follows from it.
+fn cluster_with_dead_interval(seed: u64, majority: bool) -> World {
+    let common = Common {
+        dead_interval: Some(milliseconds(3000)),
+        hang_timeout: milliseconds(3000),
+        ..Common::defaults(majority)
+    };
+    let mut world = cluster_with(3, seed, &common);
+    wait_about(&mut world, Duration::ZERO);
+    world
+}
+
+#[test]
+fn a_pause_of_the_machine_moves_the_vip_only_if_it_outlasts_the_dead_interval() {
+    for seed in 0..40 {
+        let pause = Fault::Pause {
+            machine: 0,
+            clock_stands: seed & 2 == 2,
+        };
+        let mut world = cluster_with_dead_interval(seed, seed & 1 == 1);
+        let begin = world.now;
+        for length in [300, 2800] {
+            world.inject_for(&pause, milliseconds(length));
+            world.inject_for(&Fault::Resume(0), milliseconds(1000));
+        }
+        assert_eq!(world.invariants.transitions_since(begin), 0, "seed {seed}");
+        world.inject_for(&pause, milliseconds(3500));
+        assert!(world.machines[1].answers(0), "seed {seed}");
+        world.inject_for(&Fault::Resume(0), milliseconds(8000));
+        assert_eq!(world.invariants.violations, [], "seed {seed}");
+    }
+}
+
+#[test]
+fn a_dead_interval_delays_only_the_takeover_from_a_silent_machine() {
+    let crash = Fault::Kill {
+        machine: 0,
+        daemon: true,
+        guard: false,
+    };
+    for (fault, expected) in [
+        (Fault::Terminate(0), 0..20),
+        (crash, 0..20),
+        (Fault::PowerOff(0), 2900..3050),
+    ] {
+        for seed in 0..10 {
+            let mut world = cluster_with_dead_interval(seed, false);
+            let faults = [(Duration::ZERO, fault.clone())];
+            let outage = silence(&mut world, &faults, 1, Duration::from_secs(4));
+            assert!(
+                expected.contains(&outage.as_millis()),
+                "seed {seed}, {fault:?}: {outage:?}"
+            );
+        }
+    }
+}
+
 #[test]
 fn a_node_whose_guard_is_starting_gets_a_vip_only_afterwards() {
     for seed in 0..40 {

@@ -78,6 +78,8 @@ impl Scenario {
         };
         common.hang_timeout =
             Duration::from_millis(random.pick(&[100, 250, 250, 1000, 2000, 2000]));
+        let allows_wait = common.hang_timeout >= common.interval * 3 / 2;
+        common.dead_interval = (seed % 5 == 2 && allows_wait).then_some(common.hang_timeout);
         common.drain_time = Duration::from_secs(random.pick(&[0, 1, 3]));
         common.crowd = random.pick(&[1, 2, 4, usize::MAX]);
         common.one_seed = random.below(3) == 0;
@@ -142,7 +144,7 @@ impl Scenario {
     /// The additional time that an election can take because of this cluster's settings.
     fn extra_time(&self) -> Duration {
         let common = &self.common;
-        let mut time = common.preempt_delay;
+        let mut time = common.preempt_delay + common.dead_interval.unwrap_or_default();
         if common.majority {
             time += common.timing().grant() * 6;
         }

@@ -46,6 +46,8 @@ pub struct Vip {
     pub priority: PerNode<u8>,
     /// How often each node sends its state.
     pub advertisement_interval: Duration,
+    /// How long the other nodes wait for a silent holder; `None` for 1.5 advertisement intervals.
+    pub dead_interval: Option<Duration>,
     /// Whether a node replaces a running holder of lower priority.
     pub preempt: PerNode<bool>,
     /// How long a node has to be better than a working holder before it does.
@@ -143,6 +145,7 @@ impl Vip {
             base_priority: self.priority.value_on(node),
             highest_priority: self.priority.nodes.values().copied().max().unwrap_or(0),
             advertisement_interval: self.advertisement_interval,
+            dead_interval: self.dead_interval,
             preempt_policy: PreemptPolicy {
                 preempt: self.preempt.value_on(node),
                 preempt_delay: self.preempt_delay.value_on(node),

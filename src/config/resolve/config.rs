@@ -3,6 +3,8 @@
 //! If a section lacks a value, its mistake is already recorded and the file will be refused. The
 //! placeholder used here is then never visible.
 
+use std::time::Duration;
+
 use super::admin::admin;
 use super::checks::check;
 use super::lookups::enabled_services;
@@ -13,9 +15,9 @@ use super::unique::{Unique, unique_names};
 use super::values;
 use super::vips::vips;
 use crate::errors::Findings;
-use crate::file::Section;
+use crate::file::{Section, duration_text};
 use crate::model::{
-    Cluster, Config, Endpoint, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, Metrics, Proxy, QuorumKind,
+    Cluster, Config, Endpoint, MAX_BACKENDS, MAX_CHECKS, MAX_NODES, Metrics, Proxy, QuorumKind, Vip,
 };
 use crate::options as key;
 
@@ -67,7 +69,7 @@ pub(super) fn resolve(file: &Section, findings: &mut Findings<'_>) -> Config {
     );
     unique_listeners(file, &admin, findings);
     within_limits(file, findings);
-    let cluster = cluster(file.section(key::CLUSTER), findings);
+    let cluster = cluster(file.section(key::CLUSTER), &vips, findings);
     check_forwarding(file, &cluster, findings);
     share_ports(
         &mut services,
@@ -119,7 +121,7 @@ fn within_limits(file: &Section, findings: &mut Findings<'_>) {
     }
 }
 
-fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
+fn cluster(section: &Section, vips: &[Vip], findings: &mut Findings<'_>) -> Cluster {
     let nodes = section.nodes_at(key::CLUSTER_NODES);
     let mut by_address = Unique::new("node address");
     for (_, address) in &nodes {
@@ -146,9 +148,28 @@ fn cluster(section: &Section, findings: &mut Findings<'_>) -> Cluster {
         secret_file: section.get(key::CLUSTER_SECRET_FILE),
         needs_majority,
         witness: section.get(key::CLUSTER_WITNESS),
-        hang_timeout: section.get(key::CLUSTER_HANG_TIMEOUT),
+        hang_timeout: hang_timeout(section, vips, findings),
         nodes: section.get(key::CLUSTER_NODES).nodes,
     }
+}
+
+/// A paused machine loses its holds after `hang_timeout`, so that has to cover each `dead_interval`.
+fn hang_timeout(section: &Section, vips: &[Vip], findings: &mut Findings<'_>) -> Duration {
+    let timeout = section.get(key::CLUSTER_HANG_TIMEOUT);
+    let dead_intervals = vips.iter().filter_map(|vip| vip.dead_interval);
+    let longest = dead_intervals.max().unwrap_or_default();
+    let is_set = section.mentions(key::CLUSTER_HANG_TIMEOUT);
+    if is_set && section.has(key::CLUSTER_HANG_TIMEOUT) && timeout < longest {
+        let longest = duration_text(longest);
+        findings.problem(
+            &section.span_of(key::CLUSTER_HANG_TIMEOUT),
+            format!(
+                "`hang_timeout` is shorter than the longest `dead_interval`, which is {longest}"
+            ),
+            format!("remove `hang_timeout`, or set it to at least \"{longest}\""),
+        );
+    }
+    timeout.max(longest)
 }
 
 fn seeds(section: &Section, findings: &mut Findings<'_>) -> Vec<Endpoint> {

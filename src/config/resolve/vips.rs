@@ -1,8 +1,9 @@
 //! Reads the virtual IPs and their groups, and finds the mistakes that concern several of them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
-use chinthe_core::{Placement, Tracked};
+use chinthe_core::{Placement, Tracked, suspect_after};
 use chinthe_wire::{check_id, service_id, vip_id};
 
 use super::lookups::{enabled_services, positioned_addresses};
@@ -10,7 +11,7 @@ use super::routes::{not_too_many_routes, routes};
 use super::unique::Unique;
 use super::vrrp::vrrp;
 use crate::errors::{Findings, did_you_mean, shown};
-use crate::file::{At, Section};
+use crate::file::{At, Section, duration_text};
 use crate::model::{
     ADDRESS_OWNER, Announce, Endpoint, MAX_VIP_ADDRESSES, MAX_VIPS, Notify, PerNode, QuorumKind,
     TUNNEL, Track, Vip, VipAddress,
@@ -50,6 +51,7 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         checks_spreading: false,
         priority: section.get(key::VIP_PRIORITY),
         advertisement_interval: section.get(key::VIP_ADVERTISEMENT_INTERVAL),
+        dead_interval: dead_interval(section, findings),
         preempt: section.get(key::VIP_PREEMPT),
         preempt_delay: section.get(key::VIP_PREEMPT_DELAY),
         preempt_damping: section.get(key::VIP_PREEMPT_DAMPING),
@@ -74,6 +76,20 @@ fn vip(section: &Section, known: &Known, findings: &mut Findings<'_>) -> Vip {
         },
         vrrp: vrrp(section, findings),
     }
+}
+
+fn dead_interval(section: &Section, findings: &mut Findings<'_>) -> Option<Duration> {
+    let dead_interval = section.get_at(key::VIP_DEAD_INTERVAL)?;
+    let interval = section.get(key::VIP_ADVERTISEMENT_INTERVAL);
+    if dead_interval.value < suspect_after(interval) {
+        let message = format!(
+            "`dead_interval` is shorter than 1.5 times `advertisement_interval`, which is {}",
+            duration_text(interval)
+        );
+        let hint = "raise `dead_interval`; for a faster failover, remove it and lower `advertisement_interval`";
+        findings.problem(&dead_interval.span, message, hint);
+    }
+    Some(dead_interval.value)
 }
 
 fn interface(section: &Section, findings: &mut Findings<'_>) -> PerNode<String> {
@@ -235,6 +251,9 @@ fn join_groups(vips: &mut [Vip], sections: &[Section], findings: &mut Findings<'
                 }
             }
         }
+        // A VIP with a shorter wait would leave a paused holder without the rest of its group.
+        let dead_intervals = members.iter().map(|index| vips[*index].dead_interval);
+        let dead_interval = dead_intervals.max().flatten();
         for index in members {
             let vip = &mut vips[index];
             let others: Vec<Track> = tracks
@@ -244,6 +263,7 @@ fn join_groups(vips: &mut [Vip], sections: &[Section], findings: &mut Findings<'
                 .collect();
             vip.track.extend(others);
             vip.leader = Some(leader.name.clone());
+            vip.dead_interval = dead_interval;
             vip.priority = leader.priority.clone();
             vip.preempt = leader.preempt.clone();
             vip.preempt_delay = leader.preempt_delay.clone();

@@ -388,6 +388,7 @@ mod tests {
                     addresses: Vec::new(),
                     base_priority: 100,
                     advertisement_interval: INTERVAL,
+                    dead_interval: None,
                     preempt_policy: PreemptPolicy::default(),
                     probe_method: ProbeMethod::Arp,
                     leader: None,

@@ -69,6 +69,7 @@ fn settings(priority: u8, backends: &[&str], checks: &[&str]) -> Settings {
             addresses: vec![address(100).ip()],
             base_priority: priority,
             advertisement_interval: Duration::from_millis(100),
+            dead_interval: None,
             preempt_policy: PreemptPolicy::default(),
             probe_method: ProbeMethod::Arp,
             leader: None,

@@ -209,6 +209,10 @@ impl Election {
             self.has_failed = false;
             return Backup(None);
         }
+        if let Some(until) = situation.silent_holder_awaited_until() {
+            self.wake_at(until);
+            return Backup(None);
+        }
         // Wait while another member receives a holder, or while another node claims the VIP (R5 and
         // R6 of `PROTOCOL.md`). If this node has claimed it too, it only yields to a higher rank.
         let goes_first = |rank| attempt.is_none() || rank > situation.own.rank;

@@ -24,6 +24,8 @@ pub(crate) struct Situation<'a> {
     pub(crate) members: &'a Members,
     pub(crate) quorum: Option<&'a Quorum>,
     pub(crate) timing: Timing,
+    /// See [`VipSettings::dead_interval`](crate::VipSettings::dead_interval).
+    pub(crate) dead_interval: Option<Duration>,
     /// The number of VIPs in this node's configuration.
     pub(crate) vips: usize,
     pub(crate) started_at: Time,
@@ -49,6 +51,17 @@ pub(crate) struct Own {
 impl Situation<'_> {
     pub(super) fn holder(&self) -> Option<MemberId> {
         holder(self.members, self.vip, self.now).map(|other| other.id)
+    }
+
+    /// Until when this node waits for a holder that has fallen silent, because its machine may only
+    /// be paused (R2 of `PROTOCOL.md`). `None` if it doesn't wait now.
+    pub(super) fn silent_holder_awaited_until(&self) -> Option<Time> {
+        let dead_interval = self.dead_interval?;
+        let holders = self.members.holders(self.vip);
+        // If the guard has resigned from another VIP, the machine runs and its daemon doesn't.
+        let silent = holders.filter(|other| !other.member.is_confirmed_dead());
+        let ends = silent.map(|other| other.member.last_seen_at() + dead_interval);
+        ends.max().filter(|until| self.now < *until)
     }
 
     /// Until when a holder counts as alive because another member reports that it receives one (R5
@@ -127,7 +140,10 @@ impl Situation<'_> {
     /// would advertise it again, and keep it for ever.
     pub(super) fn left_to_successor_until(&self, id: MemberId, resigned_at: Time) -> Option<Time> {
         let successor = self.members.get(id)?;
-        let silent_at = resigned_at + suspect_after(self.timing.interval);
+        let silence = self
+            .dead_interval
+            .unwrap_or(suspect_after(self.timing.interval));
+        let silent_at = resigned_at + silence;
         let noticed_at = match self.own.probe_method {
             ProbeMethod::Arp => silent_at,
             ProbeMethod::Timeout => silent_at + self.timing.stale_time() * 16 / 15,

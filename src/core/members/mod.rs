@@ -846,6 +846,6 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
 }
 
 /// The silence after which a member with this advertisement interval is suspect.
-pub(crate) fn suspect_after(interval: Duration) -> Duration {
+pub fn suspect_after(interval: Duration) -> Duration {
     interval * SUSPECT_HALF_INTERVALS / 2
 }

@@ -226,6 +226,9 @@ pub struct VipSettings {
     pub highest_priority: u8,
     /// How often this node advertises.
     pub advertisement_interval: Duration,
+    /// How long this node waits for a silent holder before it claims the VIP. `None` for 1.5 of the
+    /// holder's advertisement intervals, which is also the minimum.
+    pub dead_interval: Option<Duration>,
     /// When a living holder is replaced.
     pub preempt_policy: PreemptPolicy,
     /// How a node makes sure that the address of a silent holder is free.

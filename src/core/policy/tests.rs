@@ -54,6 +54,7 @@ fn vip_settings() -> VipSettings {
         base_priority: 100,
         highest_priority: 100,
         advertisement_interval: Duration::from_millis(100),
+        dead_interval: None,
         preempt_policy: PreemptPolicy::default(),
         probe_method: ProbeMethod::Arp,
         track: vec![(Tracked::Check(CHECK), weight)],

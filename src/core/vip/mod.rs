@@ -228,6 +228,7 @@ impl VipInstance {
             members,
             quorum: node.quorum.as_ref(),
             timing: node.timing,
+            dead_interval: self.settings().dead_interval,
             vips: node.vip_count,
             started_at: node.started_at,
             fence_closes_at: node.fence_closes_at,

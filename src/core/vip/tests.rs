@@ -52,6 +52,7 @@ impl TestNode {
             addresses: Vec::new(),
             base_priority: 100,
             advertisement_interval: INTERVAL,
+            dead_interval: None,
             preempt_policy: PreemptPolicy::default(),
             probe_method: ProbeMethod::Arp,
             leader: None,

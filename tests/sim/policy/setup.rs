@@ -390,6 +390,7 @@ impl Setup {
             base_priority: group.priorities[node],
             highest_priority: group.priorities.iter().copied().fold(0, u8::max),
             advertisement_interval: self.interval,
+            dead_interval: None,
             preempt_policy: PreemptPolicy {
                 preempt: group.preempt,
                 preempt_delay: group.preempt_delays[node],
