@@ -24,6 +24,8 @@ const PROXY_DELAY: Duration = Duration::from_millis(250);
 const DROPS_COUNT_FOR: Duration = Duration::from_secs(60);
 /// How long the status reports a long pause of the control loop, so that an operator sees it.
 const STALL_COUNTS_FOR: Duration = Duration::from_secs(300);
+/// A second holder that appears within this time after a pause has taken the VIP during the pause.
+const AFTER_PAUSE: Duration = Duration::from_secs(1);
 /// The interval of the ARP or ND probes with which a holder looks for other machines that use its
 /// VIPs.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -59,6 +61,10 @@ pub(crate) struct Incidents {
     pub(crate) copies_dropped_at: Option<Time>,
     /// When the control loop was last late by more than a quarter of `hang_timeout`.
     late_at: Option<Time>,
+    /// When the control loop last continued after a pause of any length.
+    resumed_at: Option<Time>,
+    /// When this node last found that another one had taken a VIP during such a pause.
+    replaced_at: Option<Time>,
     /// Why the latest reload was refused.
     pub(crate) reload_error: Option<String>,
     /// Why the files on disk are invalid, after a reload of the cluster has checked them.
@@ -100,11 +106,10 @@ impl Incidents {
         if lacks_resources {
             problems.push(Problem::OutOfResources {});
         }
-        if self
-            .late_at
-            .is_some_and(|at| now.since(at) < STALL_COUNTS_FOR)
-        {
-            problems.push(Problem::NodeLate {});
+        let is_recent = |at: Time| now.since(at) < STALL_COUNTS_FOR;
+        let has_lost_vip = self.replaced_at.is_some_and(is_recent);
+        if has_lost_vip || self.late_at.is_some_and(is_recent) {
+            problems.push(Problem::NodeLate { has_lost_vip });
         }
         if let Some(error) = self.reload_error.as_ref().or(self.file_error.as_ref()) {
             problems.push(Problem::ReloadRefused {
@@ -114,11 +119,23 @@ impl Incidents {
         problems
     }
 
-    /// Records that the control loop was late, if it has used up more than a quarter of
-    /// `hang_timeout`.
+    /// Records that the control loop was late. By itself that is a problem only if it has used up
+    /// more than a quarter of `hang_timeout`.
     pub(crate) fn record_stall(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
+        self.resumed_at = Some(now);
         if late > hang_timeout / 4 {
             self.late_at = Some(now);
+        }
+    }
+
+    /// Records that another member holds a VIP of this node, too. No node takes an address that
+    /// still answers, so after a pause this shows that the kernel has paused, too.
+    pub(crate) fn record_second_holder(&mut self, now: Time) {
+        if self
+            .resumed_at
+            .is_some_and(|at| now.since(at) < AFTER_PAUSE)
+        {
+            self.replaced_at = Some(now);
         }
     }
 

@@ -373,6 +373,7 @@ impl Reporter {
                 ("arp", mac.to_string())
             }
             Claimant::Member(id) => {
+                self.incidents.record_second_holder(clock::now());
                 let member = core.members().get(id);
                 (
                     "advertisement",

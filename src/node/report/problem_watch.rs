@@ -120,6 +120,7 @@ mod tests {
             check: "disk".into(),
             checked: Checked::Command,
             failure: Some(CommandFailure::Status(status, LastLines::default())),
+            passes_only_on_holder: false,
         }
     }
 
@@ -132,6 +133,7 @@ mod tests {
             address: "web1:80".into(),
             failure: None,
             is_reached_elsewhere: false,
+            has_other_role: false,
         }
     }
 

@@ -330,17 +330,17 @@ impl Search<'_> {
             ..
         } = self.snapshot;
         let result = core.check_result(check.id);
-        let passes_elsewhere = check.passes_on_one
-            && cluster
-                .others
-                .check_results
-                .iter()
-                .any(|(member, results)| {
-                    results
-                        .get(&check.id)
-                        .is_some_and(|result| result.verdict == Verdict::Up)
-                        && core.is_present(*member, *now)
-                });
+        let passing = cluster
+            .others
+            .check_results
+            .iter()
+            .filter(|(member, results)| {
+                let result = results.get(&check.id);
+                result.is_some_and(|result| result.verdict == Verdict::Up)
+                    && core.is_present(**member, *now)
+            });
+        let passing: Vec<_> = passing.map(|(member, _)| *member).collect();
+        let passes_elsewhere = check.passes_on_one && !passing.is_empty();
         // The operator may stop the programs of a drained node.
         let is_drained = core.overrides().node(&node.identity.name, *now) != AdminState::Ready;
         if result.verdict != Verdict::Down
@@ -379,10 +379,17 @@ impl Search<'_> {
             CheckKind::Interface(name) => Checked::Interface(name.clone()),
             CheckKind::File(_) => Checked::File,
         };
+        let tracks = |vip: &&config::Vip| {
+            let mut track = vip.track.iter();
+            track.any(|track| track.what == Tracked::Check(check.id))
+        };
+        let tracking = node.config.vips.iter().filter(tracks);
+        let mut holders = tracking.filter_map(|vip| core.holder(vip.id, *now));
         self.found.push(Problem::CheckFails {
             check: check.name.clone(),
             checked,
             failure,
+            passes_only_on_holder: holders.any(|holder| passing == [holder]),
         });
     }
 
@@ -775,11 +782,12 @@ impl Search<'_> {
                         failure: failure.clone(),
                     }
                 }
-                _ => Problem::BackendDown {
+                role => Problem::BackendDown {
                     backend: name,
                     address: configured.address.to_string(),
                     failure: backend.failure().cloned(),
                     is_reached_elsewhere,
+                    has_other_role: role.is_some(),
                 },
             });
         }

@@ -147,6 +147,7 @@ mod tests {
             address: String::new(),
             failure: Some(CheckFailure::Refused),
             is_reached_elsewhere,
+            has_other_role: false,
         };
         assert!(hint(down(true)).contains("routes"));
         assert!(hint(down(false)).starts_with("start"));
@@ -154,6 +155,7 @@ mod tests {
             check: "proxy".into(),
             checked: Checked::Process("nginx".into()),
             failure: None,
+            passes_only_on_holder: false,
         };
         assert_eq!(hint(fails), "start `nginx` on that node");
         let limit = Problem::ConnectionLimit {

@@ -47,14 +47,14 @@ enum Scope {
 }
 
 macro_rules! problems {
-    ($($kind:ident($($field:ident: $type:ty),*)
+    ($($kind:ident($($(#[$attribute:meta])* $field:ident: $type:ty),*)
         $name:literal $severity:ident $scope:ident after $seconds:literal s: $meaning:literal
         => $file:ident::$function:ident;)*) => {
         /// Something that an operator should repair, or at least know.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[allow(missing_docs)]
         pub enum Problem {
-            $(#[doc = $meaning] #[serde(rename = $name)] $kind { $($field: $type),* },)*
+            $(#[doc = $meaning] #[serde(rename = $name)] $kind { $($(#[$attribute])* $field: $type),* },)*
             /// Another node has sent a problem of this kind, which only newer versions can read.
             Other(String),
         }
@@ -120,7 +120,8 @@ macro_rules! problems {
 
 // Each row has the variant with its fields, its name in JSON and metrics, its `Severity`, its
 // `Scope`, the time after which it is reported, its meaning, and its function in `wording/`.
-// The most urgent kinds come first.
+// The most urgent kinds come first. A new field needs `#[serde(default)]`, because nodes of the
+// previous version send the problem without it.
 problems! {
     ControlLoopHangs(age: Duration) "control_loop_hangs" Degraded Cluster after 0 s:
         "The control loop of the node that was asked hangs."
@@ -227,10 +228,10 @@ problems! {
     NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Node after 0 s:
         "A command of `notify` has failed for the present state of its VIP, and has not succeeded since."
         => vip::notify_failed;
-    CheckFails(check: String, checked: Checked, failure: Option<CommandFailure>) "check_fails" Degraded Node after 0 s:
+    CheckFails(check: String, checked: Checked, failure: Option<CommandFailure>, #[serde(default)] passes_only_on_holder: bool) "check_fails" Degraded Node after 0 s:
         "A `[[check]]` fails."
         => check::check_fails;
-    BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool) "backend_down" Degraded Node after 0 s:
+    BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool, #[serde(default)] has_other_role: bool) "backend_down" Degraded Node after 0 s:
         "A backend is down."
         => backend::backend_down;
     BackendAddressDown(backend: BackendName, address: SocketAddr, failure: CheckFailure) "backend_address_down" Degraded Node after 0 s:
@@ -293,8 +294,8 @@ problems! {
     DrainingUnavailable(vip: String, refusal: Option<String>) "draining_unavailable" Note Node after 0 s:
         "A planned move resets the connections of the proxy and at `local_ports`, because the nodes can't pass packets to each other."
         => vip::draining_unavailable;
-    NodeLate() "node_late" Note Node after 0 s:
-        "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`."
+    NodeLate(#[serde(default)] has_lost_vip: bool) "node_late" Note Node after 0 s:
+        "In the last five minutes, a daemon got no CPU time for more than a quarter of `hang_timeout`, or a pause of its machine has moved a VIP."
         => node::node_late;
     SecretRotating(used: u32, others: Vec<u32>) "secret_rotating" Note Node after 0 s:
         "A node accepts two secrets, because the cluster's secret is being changed."
@@ -335,7 +336,7 @@ impl Problem {
             | Self::ForwardingMissing { .. }
             | Self::KernelRefuses { .. }
             | Self::ForwardingOverridden { .. }
-            | Self::NodeLate {}
+            | Self::NodeLate { .. }
             | Self::DrainingBlocked {}
             | Self::OutOfResources {}
             | Self::ReloadRefused { .. }

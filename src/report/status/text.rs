@@ -609,6 +609,7 @@ myweb                                                     3
                     address: "192.168.56.11:80".into(),
                     failure: None,
                     is_reached_elsewhere: true,
+                    has_other_role: false,
                 },
             ],
         );

@@ -1,13 +1,18 @@
 //! All failures of a holder from a client's view, and the return of the VIP.
 
+use std::fs;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{Lab, LabError, Sandbox};
 
 use crate::support::cluster::{
-    self, BELOW_HANG_TIMEOUT, Cluster, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT, has_vip, sum,
+    self, BELOW_HANG_TIMEOUT, Cluster, DEFAULT_CONFIG, FAILOVER, LONG_HANG_TIMEOUT, WAIT_TIMEOUT,
+    has_vip, sum,
 };
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::problems::await_listed;
+use crate::support::program::Program;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_daemon_that_is_asked_to_stop_hands_the_vip_over),
@@ -19,6 +24,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_loses_its_backends_silently_hands_over).long(),
     test_fn!(the_fence_blocks_the_vip_of_a_daemon_killed_with_its_guard),
     test_fn!(a_removed_interface_moves_the_vip).long(),
+    test_fn!(a_paused_machine_loses_the_vip_until_it_has_a_dead_interval).long(),
 ];
 
 fn start(sandbox: Sandbox) -> Result<Cluster, LabError> {
@@ -181,5 +187,46 @@ fn a_removed_interface_moves_the_vip(sandbox: Sandbox) -> Outcome {
     ha1.terminate()?;
     assert_eq!(ha1.wait_exit(WAIT_TIMEOUT)?.code(), Some(0));
     cluster.assert_one_answerer();
+    Ok(())
+}
+
+fn a_paused_machine_loses_the_vip_until_it_has_a_dead_interval(sandbox: Sandbox) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let before = cluster::transitions(ha2)?;
+    ha1.pause(Duration::from_secs(1))?;
+    await_listed(&cluster.lab, "ha1", "node_late", &["took over a VIP"])?;
+    assert!(
+        ha1.command()
+            .arg("status")
+            .exit_with(&[0, 3])?
+            .contains("`dead_interval`")
+    );
+    cluster.await_home()?;
+    assert!(cluster::transitions(ha2)? > before);
+
+    for node in [ha1, ha2] {
+        fs::write(
+            node.config(),
+            DEFAULT_CONFIG.with_options("vip.0", "dead_interval = '4s'"),
+        )?;
+        node.command().arg("reload").succeed()?;
+    }
+    cluster.await_home()?;
+    let count = || -> Result<_, LabError> {
+        let conflicts = sum(ha1, "chinthe_vip_conflicts_total", &[])?;
+        Ok([
+            cluster::transitions(ha1)?,
+            cluster::transitions(ha2)?,
+            conflicts,
+        ]
+        .map(f64::to_bits))
+    };
+    let before = count()?;
+    // Longer than the default `hang_timeout`, too.
+    ha1.pause(Duration::from_millis(2500))?;
+    cluster.await_home()?;
+    assert_eq!(count()?, before);
     Ok(())
 }

@@ -10,6 +10,7 @@ use chinthe_lab::{Lab, Sandbox};
 
 use crate::support::cluster::{self, WAIT_TIMEOUT, holder, sum};
 use crate::support::echo::listen_on;
+use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 use crate::support::servers::{as_postgres, postgres_programs, run};
@@ -685,5 +686,16 @@ fn a_check_for_one_node_is_no_problem_while_one_node_passes_it(sandbox: Sandbox)
             problems(node.name())
         );
     }
+    let ha1 = lab.node("ha1")?;
+    for node in lab.nodes() {
+        fs::write(node.config(), ON_ONE_NODE.without("check.0.passes_on"))?;
+        node.reload()?;
+    }
+    lab.wait_for("a hint that names the option", WAIT_TIMEOUT, || {
+        ha1.status().is_ok_and(|status| {
+            let mut found = crate::support::problems::reports(&status).into_iter();
+            found.any(|problem| problem["hint"].to_string().contains("passes_on"))
+        })
+    })?;
     Ok(())
 }

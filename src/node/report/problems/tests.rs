@@ -487,6 +487,8 @@ fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another
         pair.kinds(),
         ["service_without_backend", "backend_down", "backend_down"]
     );
+    let hint = &pair.problems()[1].hint;
+    assert!(hint.starts_with("no usable backend has the role"), "{hint}");
 }
 
 #[test]

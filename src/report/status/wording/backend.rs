@@ -71,8 +71,12 @@ pub(crate) fn backend_down(
     address: &str,
     failure: &Option<CheckFailure>,
     is_reached_elsewhere: &bool,
+    has_other_role: &bool,
 ) -> Wording {
-    let (reason, hint) = describe_failure(failure.as_ref(), *is_reached_elsewhere);
+    let (reason, mut hint) = describe_failure(failure.as_ref(), *is_reached_elsewhere);
+    if *has_other_role {
+        hint = "no usable backend has the role that the check asks for; promote one, for example to the primary, or correct the `check`".into();
+    }
     let down = format!("`{backend}` ({address}) is down");
     if *is_reached_elsewhere {
         Wording::of_node(format!("{down} for `{node}`{reason}"), &hint)

@@ -11,8 +11,9 @@ pub(crate) fn check_fails(
     check: &str,
     checked: &Checked,
     failure: &Option<CommandFailure>,
+    passes_only_on_holder: &bool,
 ) -> Wording {
-    let hint = match checked {
+    let mut hint = match checked {
                     Checked::Command => {
                         format!("try its command on that node; {RESTRICTIONS}")
                     }
@@ -31,6 +32,11 @@ pub(crate) fn check_fails(
                             .to_owned()
                     }
                 };
+    if *passes_only_on_holder {
+        hint = format!(
+            "the check passes only on the holder of its VIP; if it is meant to pass only on the primary, set `passes_on = \"one\"` in it; otherwise {hint}"
+        );
+    }
     Wording::of_node(
         format!(
             "check `{check}` fails on `{node}`{}",

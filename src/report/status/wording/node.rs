@@ -107,12 +107,22 @@ pub(crate) fn forwarding_overridden(node: &str, address: &SocketAddr) -> Wording
     )
 }
 
-pub(crate) fn node_late(node: &str) -> Wording {
+pub(crate) fn node_late(node: &str, has_lost_vip: &bool) -> Wording {
+    if *has_lost_vip {
+        return Wording::of_node(
+            format!(
+                "within the last five minutes, the machine of `{node}` was paused, and another node took over a VIP meanwhile"
+            ),
+            "snapshots and live migrations pause a virtual machine; to keep a VIP in place, set its `dead_interval` to more than the pause, such as \"3s\"; \
+                the event `node.late` has the length of the pause",
+        );
+    }
     Wording::of_node(
         format!(
             "within the last five minutes, chinthe on `{node}` was paused or got no CPU time for more than a quarter of `hang_timeout`"
         ),
-        "after a pause as long as `cluster.hang_timeout`, the node counts as hung and its VIPs fail over; give the daemon more CPU time, or raise the option; \
+        "if only the daemon is late, its VIPs move after `cluster.hang_timeout`: give it more CPU time, or raise that option; \
+                if the whole machine pauses, as for a snapshot, they move after `vip.dead_interval`: raise that one; \
                 `chinthe_driver_lateness_seconds` has the times",
     )
 }

@@ -367,7 +367,10 @@ fn the_problems_of_a_node_have_their_subjects_and_leave_out_notes_and_other_node
         problems: vec![
             lost("ha3", "ha1"),
             lost("ha4", "ha2"),
-            Problem::NodeLate {}.describe("ha1"),
+            Problem::NodeLate {
+                has_lost_vip: false,
+            }
+            .describe("ha1"),
             Problem::OutOfResources {}.describe_shared(vec!["ha0".into(), "ha1".into()], "ha1"),
         ],
         ..status()
