@@ -18,6 +18,17 @@
 //!                   └──> gossip, still sealed      └──> rejected, with the reason
 //! ```
 //!
+//! No recorded message counts:
+//!
+//! | channel | what shows that a message is new |
+//! |---|---|
+//! | advertisements, replicas, gossip | it was sealed after the sender's answer to this node's challenge |
+//! | beacons | its sequence number is not below that of the member's advertisements |
+//! | the guard | the member has not advertised the end of that hold |
+//!
+//! The last two rest on the core's record of the member. So when the core removes that, the sender has to
+//! answer a new challenge ([`Peers::remove_member`]).
+//!
 //! Only the driver's thread reads the sockets, and no call blocks.
 
 mod identity;
@@ -61,6 +72,7 @@ pub struct Peers {
     beacon_envelope: Envelope,
     guard_envelope: Envelope,
     connections_envelope: Envelope,
+    me: MemberId,
     own_address: SocketAddr,
     /// The roster's recipients, in ascending order.
     recipients: Vec<SocketAddr>,
@@ -87,8 +99,8 @@ pub enum Received {
     Incomplete,
     /// The datagram from this address was refused.
     Rejected(Channel, Reject, SocketAddr),
-    /// The node at this address has the secret, and sends messages that this version can't read.
-    OtherVersion(Channel, SocketAddr),
+    /// The node at this address runs and has the secret, and sends messages that this version can't read.
+    OtherVersion(SocketAddr),
     /// A datagram for gossip, still sealed, and its sender's address.
     Gossip(Vec<u8>, SocketAddr),
     /// A message of the forwarder on the node with this address.
@@ -112,6 +124,7 @@ impl Peers {
             beacon_envelope: identity.envelope(Channel::Beacon),
             guard_envelope: identity.envelope(Channel::Guard),
             connections_envelope: identity.envelope(Channel::Connections),
+            me: member_id(&identity.name),
             own_address: identity.address,
             recipients: Vec::new(),
             discovery_sent_at: Time::ZERO,
@@ -139,13 +152,7 @@ impl Peers {
     /// Continues the old daemon's incarnation, so that the other nodes need no handshake and their
     /// grants stay valid.
     pub fn restore(&mut self, saved: &[SavedEnvelope], now: Time) {
-        let envelopes = [
-            &mut self.envelope,
-            &mut self.beacon_envelope,
-            &mut self.guard_envelope,
-            &mut self.connections_envelope,
-        ];
-        envelopes
+        self.envelopes_mut()
             .into_iter()
             .zip(saved)
             .for_each(|(envelope, saved)| envelope.restore(saved, now));
@@ -155,6 +162,23 @@ impl Peers {
                 break;
             }
         }
+    }
+
+    /// Accepts no message of a former member until it has answered a new challenge.
+    pub fn remove_member(&mut self, member: MemberId) {
+        for envelope in self.envelopes_mut() {
+            envelope.remove_sender(member);
+        }
+    }
+
+    /// The envelopes, in the order of [`save`](Self::save).
+    fn envelopes_mut(&mut self) -> [&mut Envelope; 4] {
+        [
+            &mut self.envelope,
+            &mut self.beacon_envelope,
+            &mut self.guard_envelope,
+            &mut self.connections_envelope,
+        ]
     }
 
     /// Sends and receives with another own address from now on.
@@ -287,11 +311,11 @@ impl Peers {
                 body,
             }) => match self.input(channel, (sender, incarnation), from.ip(), &body, age, now) {
                 Ok(input) => Received::Input(channel, input),
-                Err(Reject::Version) => {
-                    self.beacon_envelope
-                        .accept_incarnation(sender, incarnation, now);
-                    Received::OtherVersion(channel, from)
+                Err(Reject::Version) if channel == Channel::Advertisement => {
+                    Received::OtherVersion(from)
                 }
+                // Without its sequence number or term, the message can be a recording.
+                Err(Reject::Version) => Received::Rejected(channel, Reject::Unproven, from),
                 Err(reject) => Received::Rejected(channel, reject, from),
             },
             Ok(Opened::Incomplete) => Received::Incomplete,
@@ -299,11 +323,22 @@ impl Peers {
                 self.sender.send(&[reply], from);
                 Received::Handshake
             }
-            Ok(Opened::Proven(_)) => Received::Proven(from.ip()),
-            Ok(Opened::UnprovenBeacon(body)) => {
-                let sender = message::split_beacon(&body).map_or(from.ip(), |(sender, _)| sender);
-                self.contact_sender(sender, now);
-                Received::Rejected(channel, Reject::Unproven, from)
+            Ok(Opened::Proven(_)) if channel == Channel::Advertisement => {
+                Received::Proven(from.ip())
+            }
+            Ok(Opened::Proven(_)) => Received::Handshake,
+            Ok(Opened::UnprovenBeacon(sender, body)) => {
+                let address =
+                    message::split_beacon(&body).map_or(from.ip(), |(address, _)| address);
+                let reject = if sender != self.me {
+                    self.contact_sender(address, now);
+                    Reject::Unproven
+                } else if address == self.own_address.ip() {
+                    Reject::Replayed
+                } else {
+                    Reject::Own
+                };
+                Received::Rejected(channel, reject, from)
             }
             Err(reject) => {
                 self.answer_refused(reject, length, from, now);
@@ -375,13 +410,14 @@ impl Peers {
             if member_id(&advertisement.name) != sender {
                 return Err(Reject::Name);
             }
-            // So its other channels need no handshake of their own.
-            self.beacon_envelope
-                .accept_incarnation(sender, incarnation, now);
-            self.guard_envelope
-                .accept_incarnation(sender, advertisement.guard, now);
-            self.connections_envelope
-                .accept_incarnation(sender, incarnation, now);
+            // Neither a multicast nor a guard can answer a challenge. A beacon doesn't vouch for the
+            // guard: it can be a recording that names an earlier one.
+            if channel == Channel::Advertisement {
+                self.beacon_envelope
+                    .accept_incarnation(sender, incarnation, now);
+                self.guard_envelope
+                    .accept_incarnation(sender, advertisement.guard, now);
+            }
         }
         Ok(Input::Received {
             from: sender,

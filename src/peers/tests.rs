@@ -165,6 +165,21 @@ fn a_guard_s_resignation_counts_after_its_daemon_has_advertised_the_guard() {
 }
 
 #[test]
+fn a_replica_counts_only_after_a_challenge_on_its_own_channel() {
+    let mut a = open("a", 12, SECRET, "c");
+    let mut b = open("b", 13, SECRET, "c");
+    handshake(&mut a, &mut b);
+    b.advertise(advertisement("b", 9), false);
+    receive_message(&mut a);
+    b.send_connections(address(12).ip(), b"perhaps recorded");
+    assert!(matches!(wait_and_receive(&mut a), Received::Handshake));
+    assert!(matches!(wait_and_receive(&mut b), Received::Handshake));
+    assert!(matches!(wait_and_receive(&mut a), Received::Handshake));
+    b.send_connections(address(12).ip(), b"new");
+    assert!(matches!(wait_and_receive(&mut a), Received::Connections(_, body) if body == b"new"));
+}
+
+#[test]
 fn datagrams_of_strangers_are_rejected_with_the_reason() {
     let mut a = open("a", 5, SECRET, "c");
     let mut wrong_secret = open("b", 6, b"another secret of thirty-two bytes", "c");

@@ -170,9 +170,9 @@ pub enum Opened {
     },
     /// A part of a message whose other parts have not all arrived.
     Incomplete,
-    /// The beginning of a beacon whose sender has not proven its incarnation. It can be a recording.
-    /// The handshake takes place by unicast.
-    UnprovenBeacon(Vec<u8>),
+    /// The sender and the beginning of a beacon whose incarnation is not proven. It can be a
+    /// recording, also of an earlier run of this node. The handshake takes place by unicast.
+    UnprovenBeacon(MemberId, Vec<u8>),
     /// Part of the handshake: send this datagram back to the sender's address.
     Reply(Vec<u8>),
     /// The sender has proven its incarnation. Its next messages are accepted.
@@ -190,6 +190,8 @@ pub struct Envelope {
     /// can't displace one.
     cookie_key: [u8; 32],
     senders: HashMap<SenderKey, Sender>,
+    /// The [`Sender::proofs`] of a new sender: more than any removed one has had.
+    first_proofs: u64,
 }
 
 /// Identifies a sender. One incarnation is accepted for each key, so two nodes with the same key
@@ -197,8 +199,8 @@ pub struct Envelope {
 ///
 /// On the gossip channel the key includes the source address. Two nodes with the same name are then
 /// both heard, and each one finds the other's heartbeat in the gossip. The younger one stops
-/// because of that. [`Envelope::save`] and [`Envelope::accept_incarnation`] know no addresses, so
-/// they are for the other channels.
+/// because of that. [`Envelope::save`], [`Envelope::accept_incarnation`] and
+/// [`Envelope::remove_sender`] know no addresses, so they are for the other channels.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct SenderKey {
     id: MemberId,
@@ -222,8 +224,8 @@ struct Sender {
     /// The last [`WINDOW`] counters up to `highest`: bit 0 is `highest`, and a bit is set if it was
     /// received.
     received: u128,
-    /// How many incarnations were accepted. It is part of the cookie, so an old proof is not valid
-    /// again.
+    /// A number that rises with each accepted incarnation. It is part of the cookie, so an old proof
+    /// is not valid again.
     proofs: u64,
     /// The last challenge.
     challenged: Option<(Incarnation, Time)>,
@@ -261,6 +263,7 @@ impl Envelope {
             sealer,
             cookie_key,
             senders: HashMap::new(),
+            first_proofs: 0,
         }
     }
 
@@ -285,7 +288,20 @@ impl Envelope {
         }
     }
 
-    /// Accepts an incarnation without a challenge, because it was proven on another channel.
+    /// Accepts nothing more from a sender until it has proven its incarnation again.
+    pub fn remove_sender(&mut self, sender: MemberId) {
+        self.remove(sender.into());
+    }
+
+    fn remove(&mut self, sender: SenderKey) {
+        if let Some(removed) = self.senders.remove(&sender) {
+            self.first_proofs = self.first_proofs.max(removed.proofs + 1);
+        }
+    }
+
+    /// Accepts an incarnation without a challenge, because it was proven on another channel. Each of
+    /// its earlier datagrams is then accepted once, so the reader of the messages has to recognize
+    /// outdated ones.
     pub fn accept_incarnation(&mut self, sender: MemberId, incarnation: Incarnation, now: Time) {
         let is_accepted = |known: &Sender| known.incarnation == Some(incarnation);
         if sender == self.sealer.sender()
@@ -367,7 +383,8 @@ impl Envelope {
             return Err(Reject::Route);
         }
         body.drain(..ROUTE);
-        if has_own_name {
+        // A beacon has no route, so only its content tells a namesake from this node's earlier run.
+        if has_own_name && self.channel != Channel::Beacon {
             return Err(Reject::Own);
         }
         let incarnation = Incarnation(array(&header[INCARNATION]));
@@ -384,9 +401,9 @@ impl Envelope {
                             body,
                         }))
                     }
-                    Opened::UnprovenBeacon(part) => {
+                    Opened::UnprovenBeacon(sender, part) => {
                         let beginning = parts::beginning(&part).ok_or(Reject::Unproven)?;
-                        Ok(Opened::UnprovenBeacon(beginning.to_vec()))
+                        Ok(Opened::UnprovenBeacon(sender, beginning.to_vec()))
                     }
                     challenge => Ok(challenge),
                 }
@@ -455,7 +472,7 @@ impl Envelope {
             });
         }
         if is_beacon {
-            return Ok(Opened::UnprovenBeacon(body));
+            return Ok(Opened::UnprovenBeacon(sender.id, body));
         }
         if known.challenged.is_some_and(|(challenged, at)| {
             challenged == incarnation && now.since(at) < CHALLENGE_INTERVAL
@@ -518,10 +535,10 @@ impl Envelope {
                 .min_by_key(|(id, known)| (known.last_seen, **id));
             match longest_silent.map(|(id, known)| (*id, known.last_seen)) {
                 Some((id, last_seen)) if now.since(last_seen) > FORGET_AFTER => {
-                    self.senders.remove(&id)
+                    self.remove(id);
                 }
                 Some(_) | None => return Err(Reject::Full),
-            };
+            }
         }
         Ok(self.senders.entry(sender).or_insert_with(|| Sender {
             cipher: (
@@ -532,7 +549,7 @@ impl Envelope {
             incarnation: None,
             highest: 0,
             received: 0,
-            proofs: 0,
+            proofs: self.first_proofs,
             challenged: None,
             last_seen: now,
             reassembly: Reassembly::default(),

@@ -77,13 +77,13 @@ impl Core {
         self.effects.advertise_now |= known.is_none();
         // The last decision may have counted this member as silent, so decide all VIPs again.
         self.effects.wakes_all_vips |= known.is_some_and(|member| !member.is_alive(now));
-        self.contact_mentioned(&advertisement, now);
-        if self
-            .node
-            .files
-            .learn(&advertisement.extension.file_generations)
-        {
-            self.effects.publish_node_change();
+        // An outdated advertisement can be a recording, whose nodes and files are long gone.
+        if !known.is_some_and(|member| member.has_advertised(incarnation, advertisement.sequence)) {
+            self.contact_mentioned(&advertisement, now);
+            let generations = &advertisement.extension.file_generations;
+            if self.node.files.learn(generations) {
+                self.effects.publish_node_change();
+            }
         }
         match self.node.members.record_advertisement(
             from,
@@ -199,13 +199,12 @@ impl Core {
         now: Time,
     ) {
         // The guard repeats its resignations. Only the first copy shows that the daemon is dead: by
-        // the time of a late one it may work again.
-        if !self
-            .node
-            .members
-            .has_resigned(of, resignation.vip, resignation.term)
-        {
-            self.node.members.confirm_dead(of);
+        // the time of a late one it may work again. A node that has started since has missed the
+        // first copy, but has the daemon's later advertisement.
+        let Resignation { vip, term, .. } = resignation;
+        let members = &mut self.node.members;
+        if !members.has_resigned(of, vip, term) && !members.has_advertised_end(of, vip, term) {
+            members.confirm_dead(of);
         }
         self.receive_resignation(of, resignation, now);
     }

@@ -811,6 +811,24 @@ fn advertisement_of_backup(node: &TestNode, raised: usize) -> Input {
 }
 
 #[test]
+fn a_recorded_resignation_of_a_guard_is_no_sign_that_its_daemon_is_dead() {
+    for (term, expected) in [(0, MemberState::Alive), (1, MemberState::Dead)] {
+        let mut node = TestNode::holding(settings(100, &["a"], &[]));
+        node.handle(advertisement_of_backup(&node, 0));
+        let resignation = Resignation {
+            id: 0,
+            vip: VIP,
+            term,
+            successor: None,
+        };
+        let of = MemberId(2);
+        node.handle(Input::GuardResigned { of, resignation });
+        let member = node.core.members().get(of).expect("it has advertised");
+        assert_eq!(member.state(node.now), expected, "term {term}");
+    }
+}
+
+#[test]
 fn an_advertisement_decides_the_vips_that_have_changed_and_a_tick_those_that_are_due() {
     let mut node = holder_of(250);
     // Lets an interval pass, and returns the number of decisions about VIPs.

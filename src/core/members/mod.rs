@@ -335,6 +335,14 @@ impl Members {
             .is_some_and(|last| term <= *last)
     }
 
+    /// Whether a member's newest advertisement was sent after its hold with this term had ended.
+    pub(crate) fn has_advertised_end(&self, id: MemberId, vip: VipId, term: u32) -> bool {
+        self.advertised(id, vip).is_some_and(|theirs| {
+            let may_hold = theirs.state == VipState::Active || theirs.claims;
+            theirs.term > term || theirs.term == term && !may_hold
+        })
+    }
+
     /// Frees the memory for a VIP that a reload has removed.
     pub(crate) fn forget_resignations(&mut self, vip: VipId) {
         for (_, member) in &mut self.list {
@@ -696,6 +704,11 @@ impl Member {
     /// The member's newest advertisement.
     pub fn advertisement(&self) -> &Advertisement {
         &self.advertisement
+    }
+
+    /// Whether this advertisement of a daemon, or a later one, has arrived already.
+    pub(crate) fn has_advertised(&self, incarnation: Incarnation, sequence: u64) -> bool {
+        self.incarnation == incarnation && sequence <= self.advertisement.sequence
     }
 
     /// The voters in the member's configuration. Empty if it needs no majority.

@@ -171,7 +171,7 @@ impl Peer {
             Err(reject @ (Reject::Cluster | Reject::Key | Reject::Forged | Reject::Version)) => {
                 self.rejected = Some(reject);
             }
-            Ok(Opened::Incomplete | Opened::UnprovenBeacon(_) | Opened::Proven(_)) | Err(_) => {}
+            Ok(Opened::Incomplete | Opened::UnprovenBeacon(..) | Opened::Proven(_)) | Err(_) => {}
         }
         None
     }

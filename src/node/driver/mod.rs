@@ -749,7 +749,10 @@ impl Driver {
                 self.report
                     .measure_convergence(entry, &self.core, &self.node);
             }
-            Output::MemberRemoved { member } => self.network.cluster.remove_member(member),
+            Output::MemberRemoved { member } => {
+                self.network.peers.remove_member(member);
+                self.network.cluster.remove_member(member);
+            }
             Output::RosterChanged => {
                 self.network.mark_values_outdated();
                 self.network.has_other_roster = true;

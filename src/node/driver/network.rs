@@ -184,12 +184,9 @@ impl Network {
                     forwarding.deliver(from, message);
                 }
                 Some(Received::Gossip(datagram, from)) => self.gossip.receive(datagram, from),
-                Some(Received::OtherVersion(channel, from)) => {
-                    report.report_rejected(channel, Reject::Version, Some(from));
-                    inputs.push(Input::OtherVersion);
-                    if channel == Channel::Advertisement {
-                        inputs.push(Input::Contact(from.ip()));
-                    }
+                Some(Received::OtherVersion(from)) => {
+                    report.report_rejected(Channel::Advertisement, Reject::Version, Some(from));
+                    inputs.extend([Input::OtherVersion, Input::Contact(from.ip())]);
                 }
                 Some(Received::Rejected(channel, reason, from)) => {
                     report.report_rejected(channel, reason, Some(from));

@@ -153,7 +153,7 @@ impl SealedChannel {
         }
         match opened {
             Ok(Opened::Data { body, .. }) => return Some(body),
-            Ok(Opened::Incomplete | Opened::UnprovenBeacon(_)) => {}
+            Ok(Opened::Incomplete | Opened::UnprovenBeacon(..)) => {}
             Ok(Opened::Reply(reply)) => (self.send)(&reply, from),
             Ok(Opened::Proven(_)) => {
                 let mut proven = lock(&self.proven);

@@ -350,6 +350,22 @@ fn a_new_sender_replaces_only_one_that_was_silent_for_ten_minutes() {
 }
 
 #[test]
+fn a_removed_sender_is_not_accepted_again_by_a_recording_of_its_handshake() {
+    let mut a = Node::new(1, 11);
+    let mut b = Node::new(2, 22);
+    let challenge = a.reply_to(&b.seal(b"hello"));
+    let proof = b.reply_to(&challenge);
+    assert_eq!(a.open(&proof), Ok(Opened::Proven(MemberId(2))));
+    let message = b.seal(b"recorded");
+    a.envelope.remove_sender(MemberId(2));
+    let challenge = a.reply_to(&message);
+    assert_eq!(a.open(&proof), Err(Reject::Replayed));
+    let proof = b.reply_to(&challenge);
+    assert_eq!(a.open(&proof), Ok(Opened::Proven(MemberId(2))));
+    assert_eq!(a.open(&message), Err(Reject::Replayed));
+}
+
+#[test]
 fn the_resignation_of_a_guard_is_accepted_if_its_incarnation_was_announced() {
     let keyring = Keyring::new(SECRET, "myweb");
     let mut guard = keyring.sealer(Channel::Guard, MemberId(2), Incarnation([5; 16]));

@@ -18,6 +18,7 @@ use crate::support::cluster::{
 };
 use crate::support::edit::Edit;
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
 use crate::support::sniffer::Sniffer;
 
 pub(super) const TESTS: &[Test] = &[
@@ -30,6 +31,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_second_node_of_the_backups_name_changes_nothing).long(),
     test_fn!(random_datagrams_change_nothing).long(),
     test_fn!(replayed_datagrams_change_nothing),
+    test_fn!(recorded_beacons_of_a_former_member_change_nothing).long(),
     test_fn!(a_flood_of_false_datagrams_does_not_delay_a_takeover).heavy(),
     test_fn!(a_forged_claim_is_counted_and_answered).long(),
 ];
@@ -352,6 +354,44 @@ fn replayed_datagrams_change_nothing(sandbox: Sandbox) -> Outcome {
         Ok(())
     })?;
     cluster.await_home()?;
+    Ok(())
+}
+
+fn recorded_beacons_of_a_former_member_change_nothing(sandbox: Sandbox) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    let ha1 = cluster.node("ha1")?;
+    let ha2 = cluster.node("ha2")?;
+    let mut sniffer = Sniffer::at(ha2.machine())?;
+    let mut beacons = Vec::new();
+    cluster.wait_for("beacons", || {
+        let packets = sniffer.heard().into_iter();
+        beacons.extend(packets.filter(|packet| packet.port == BEACONS));
+        beacons.len() >= 10
+    })?;
+    ha1.command().args(["drain", "--node", "ha1"]).succeed()?;
+    // The new daemon of ha2 gets to know the running ha1, but has received none of these beacons.
+    ha2.terminate()?;
+    ha2.start()?;
+    cluster.await_holder("ha2", WAIT_TIMEOUT)?;
+    ha1.terminate()?;
+    ha1.wait_exit(WAIT_TIMEOUT)?;
+    // Nothing shows when ha2 removes the last advertisement of ha1, which takes 5.4 s.
+    holds_within(Duration::from_secs(6), || false);
+
+    let before = cluster::transitions(ha2)?;
+    let client = cluster.lab.machine("client")?;
+    client.add_gateway()?;
+    let socket = client
+        .namespace()
+        .within(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    let expected = rejected(ha2, "unproven") + beacons.len() as f64;
+    for beacon in &beacons {
+        socket.send_to(&beacon.payload, (GROUP, BEACONS))?;
+    }
+    cluster.wait_for("ha2 to refuse them", || {
+        rejected(ha2, "unproven") >= expected
+    })?;
+    assert!(cluster::transitions(ha2)? <= before);
     Ok(())
 }
 
