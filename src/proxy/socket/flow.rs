@@ -30,8 +30,8 @@ impl TransferBuffers {
 /// ```text
 ///          end of stream or error          all data written
 ///   Open ─────────────────────────▶ Ending ────────────────▶ Done
-///     │                               │                       ▲
-///     └───────────────────────────────┴─ the target is reset ─┘
+///     │                               │                       │
+///     └───────────────────────────────┴───────────────────────┴─ the target has failed ─▶ Abandoned
 /// ```
 ///
 /// Data is copied through the worker's buffer. When several reads in a row fill the buffer, the
@@ -54,6 +54,7 @@ enum FlowState {
     Open,
     Ending,
     Done,
+    Abandoned,
 }
 
 /// How data is moved.
@@ -115,7 +116,7 @@ impl Flow {
         let is_idle = match self.state {
             FlowState::Open => !from.readable && !to.is_reset && self.unsent.is_none(),
             FlowState::Ending => false,
-            FlowState::Done => true,
+            FlowState::Done | FlowState::Abandoned => true,
         };
         if is_idle {
             Progress::default()
@@ -135,13 +136,10 @@ impl Flow {
         let mut reads = 0;
         loop {
             if to.is_reset {
-                *self = Self {
-                    state: FlowState::Done,
-                    ..Self::default()
-                };
+                self.abandon();
             }
             match self.state {
-                FlowState::Done => return progress,
+                FlowState::Done | FlowState::Abandoned => return progress,
                 FlowState::Open | FlowState::Ending if self.unsent.is_some() => {
                     if !to.writable || !self.write_unsent(to, &mut buffers.pipes, &mut progress) {
                         if to.is_reset {
@@ -194,8 +192,16 @@ impl Flow {
     pub(crate) fn end(&mut self) {
         match self.state {
             FlowState::Open => self.state = FlowState::Ending,
-            FlowState::Ending | FlowState::Done => {}
+            FlowState::Ending | FlowState::Done | FlowState::Abandoned => {}
         }
+    }
+
+    /// Stops reading and writing, because the target has failed.
+    pub(crate) fn abandon(&mut self) {
+        *self = Self {
+            state: FlowState::Abandoned,
+            ..Self::default()
+        };
     }
 
     /// Whether reading has ended.
@@ -215,7 +221,11 @@ impl Flow {
 
     /// Whether reading and writing have ended.
     pub(crate) fn is_done(&self) -> bool {
-        self.state == FlowState::Done
+        matches!(self.state, FlowState::Done | FlowState::Abandoned)
+    }
+
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state == FlowState::Abandoned
     }
 
     fn copy(&mut self, from: &mut Side, to: &mut Side, buffer: &mut [u8], progress: &mut Progress) {

@@ -359,7 +359,7 @@ pub(crate) fn reset(socket: TcpStream) {
 }
 
 #[allow(unsafe_code)]
-fn unacknowledged_bytes(socket: &TcpStream) -> io::Result<libc::c_int> {
+pub(crate) fn unacknowledged_bytes(socket: &TcpStream) -> io::Result<libc::c_int> {
     let mut bytes: libc::c_int = 0;
     // SAFETY: `TIOCOUTQ` (on a socket: `SIOCOUTQ`) writes one `int` through the pointer, which is
     // valid for it. The descriptor stays open while `socket` is borrowed.

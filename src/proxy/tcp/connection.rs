@@ -1050,6 +1050,9 @@ impl Connection {
         };
         let idle_since = relay.last_activity();
         let (bytes, outcome) = relay.advance(&mut self.client, context);
+        if !relay.has_backend() {
+            context.serve_backend_queue(self.service);
+        }
         let counters = context.counters(self.service);
         if self.exchange.awaits_reply() {
             if bytes.sent > 0 {

@@ -86,6 +86,7 @@ impl Relay {
         let waited = || context.now.since(self.last_activity);
         self.upload.record_wait(waited);
         self.download.record_wait(waited);
+        let had_backend = self.has_backend();
         let backend = &mut self.backend;
         let mut up = Progress::default();
         let mut down = Progress::default();
@@ -106,6 +107,16 @@ impl Relay {
             if (client.is_reset, backend.is_reset) == resets {
                 break;
             }
+        }
+        // Keepalive or a reset can end a side after its end of stream. No read shows that any more.
+        if backend.has_error {
+            self.upload.abandon();
+        }
+        if client.has_error && self.upload.is_done() {
+            self.download.abandon();
+        }
+        if had_backend && !self.has_backend() {
+            self.release_backend();
         }
         if up.is_active || down.is_active {
             self.last_activity = context.now;
@@ -136,9 +147,14 @@ impl Relay {
     }
 
     /// Decides the outcome after both directions have ended. Servers often send an error message
-    /// and then a reset, so the client gets the reset only after all bytes before it.
+    /// and then a reset, so the client gets the reset only after all bytes before it. The bytes
+    /// before the end of a stream are delivered, too, if their sender has failed since.
     fn finish(&self, client: &Side) -> Outcome {
-        if self.backend.is_reset && client.is_delivering() {
+        let has_lost_backend = self.backend.is_reset || self.backend.has_error;
+        let has_lost_client_after_end = client.has_error && !client.is_reset;
+        if has_lost_backend && client.is_delivering()
+            || has_lost_client_after_end && self.backend.is_delivering()
+        {
             Outcome::Wait
         } else {
             Outcome::Close(CloseReason::Closed)
@@ -213,7 +229,18 @@ impl Relay {
 
     /// The open connections to the backend's address, this one included.
     pub(crate) fn backend_connections(&self) -> usize {
-        self.counters.load.open()
+        self.counters.load.open() + usize::from(!self.has_backend())
+    }
+
+    /// Whether the connection counts for its backend. That ends when the backend's socket fails,
+    /// although a slow client can need long for the last bytes.
+    pub(crate) fn has_backend(&self) -> bool {
+        !self.upload.is_abandoned()
+    }
+
+    fn release_backend(&self) {
+        self.counters.backend.active.subtract_one();
+        self.counters.load.remove_one();
     }
 
     /// Closes both sides. A reset is passed on, and a stream that is cut ends with one. Returns the
@@ -229,8 +256,9 @@ impl Relay {
         if reply == Reply::Awaited {
             self.counters.count_unanswered();
         }
-        self.counters.backend.active.subtract_one();
-        self.counters.load.remove_one();
+        if self.has_backend() {
+            self.release_backend();
+        }
         match (client.is_reset, self.backend.is_reset) {
             (true, true) => PortState::Free,
             (true, false) => {
@@ -247,7 +275,9 @@ impl Relay {
                     client.close_gracefully();
                 }
                 // A read can find the backend's end of stream before epoll reports it.
-                if self.upload.has_ended_first() {
+                if self.download.is_abandoned() && !self.backend.has_ended() {
+                    PortState::HalfClosed
+                } else if self.upload.has_ended_first() {
                     PortState::TimeWait
                 } else {
                     PortState::Free

@@ -156,9 +156,28 @@ fn a_reset_by_the_client_resets_the_backend() {
     service.wait_until_idle();
 }
 
+/// Sends more than the reader's receive buffer takes, so that the rest is in the proxy's send
+/// buffer. Returns the number of bytes.
+fn send_beyond_receive_buffer(
+    sender: &mut TcpStream,
+    reader: &TcpStream,
+    service: &Service,
+) -> u64 {
+    const PIECE: u64 = 8_000;
+    let mut size = 0;
+    while size < rustix::io::ioctl_fionread(reader).unwrap() + 3 * PIECE {
+        sender.write_all(&[0; PIECE as usize]).unwrap();
+        size += PIECE;
+        wait_until(|| {
+            let bytes = service.service_counters().bytes;
+            bytes.received + bytes.sent == size
+        });
+    }
+    size
+}
+
 #[test]
 fn a_side_that_is_behind_with_reading_gets_the_reset_of_the_other_one() {
-    const PIECE: u64 = 8_000;
     for is_upload in [true, false] {
         let (backend, connections) = Backend::manual();
         let service = Service::start(&[(backend.address, 1)]);
@@ -169,16 +188,7 @@ fn a_side_that_is_behind_with_reading_gets_the_reset_of_the_other_one() {
         } else {
             (server, client)
         };
-        // More than the reader's receive buffer takes, so that the rest is in the proxy's send buffer.
-        let mut size = 0;
-        while size < rustix::io::ioctl_fionread(&reader).unwrap() + 3 * PIECE {
-            sender.write_all(&[0; PIECE as usize]).unwrap();
-            size += PIECE;
-            wait_until(|| {
-                let bytes = service.service_counters().bytes;
-                bytes.received + bytes.sent == size
-            });
-        }
+        let size = send_beyond_receive_buffer(&mut sender, &reader, &service);
         reset(sender);
         // The worker sees the reset before the reader begins.
         service.apply(|proxy| drop(proxy.count_connections(&[])));
@@ -186,6 +196,50 @@ fn a_side_that_is_behind_with_reading_gets_the_reset_of_the_other_one() {
             reader.read_exact(&mut vec![0; size as usize]).unwrap();
         }
         assert_eq!(read_error(&mut reader), Some(ErrorKind::ConnectionReset));
+        service.wait_until_idle();
+    }
+}
+
+#[test]
+fn a_half_closed_connection_ends_with_the_socket_of_its_closed_side() {
+    for is_upload in [true, false] {
+        let (backend, connections) = Backend::manual();
+        let service = Service::start(&[(backend.address, 1)]);
+        let client = service.connect();
+        let server = connections.recv_timeout(LONG).unwrap();
+        let (mut sender, mut reader) = if is_upload {
+            (client, server)
+        } else {
+            (server, client)
+        };
+        sender.write_all(b"last words").unwrap();
+        sender.shutdown(std::net::Shutdown::Write).unwrap();
+        assert_eq!(read_to_end(&mut reader), "last words");
+        reset(sender);
+        service.wait_until_idle();
+    }
+}
+
+#[test]
+fn a_slow_reader_gets_all_that_was_sent_before_an_end_of_stream_and_a_reset() {
+    for is_upload in [true, false] {
+        let (backend, connections) = Backend::manual();
+        let service = Service::start(&[(backend.address, 1)]);
+        let client = service.connect();
+        let server = connections.recv_timeout(LONG).unwrap();
+        let (mut sender, mut reader) = if is_upload {
+            (client, server)
+        } else {
+            (server, client)
+        };
+        let size = send_beyond_receive_buffer(&mut sender, &reader, &service);
+        sender.shutdown(std::net::Shutdown::Write).unwrap();
+        wait_until(|| crate::socket::side::unacknowledged_bytes(&sender).unwrap() == 0);
+        reset(sender);
+        if !is_upload {
+            wait_until(|| service.backend_counters(0).active == 0);
+        }
+        assert_eq!(read_to_end(&mut reader).len() as u64, size);
         service.wait_until_idle();
     }
 }
