@@ -1,13 +1,12 @@
 //! Writes the configuration as TOML: one `key = value` per line, in the order of the option
 //! reference.
 
-use std::time::Duration;
-
 use chinthe_config::{MAX_RANGE_PORTS, options as key};
 
 use crate::input::report::Report;
 use crate::keepalived::{Instance, Script, without_prefix};
 use crate::merge::cluster::{Cluster, file_name};
+use crate::merge::dead_interval::ADVERTISEMENT_INTERVAL;
 use crate::merge::vips::{Track, Vip};
 use crate::model::services::Service;
 use crate::model::toml_lines::{Lines, options_text};
@@ -82,9 +81,10 @@ fn write_vip(out: &mut Lines, vip: &Vip) {
         Some(Value::from(&node.interface))
     });
     per_node(out, "priority", vip, |node| Some(node.priority.into()));
-    // keepalived's interval only matters on the wire to keepalived nodes, so it belongs to the
-    // `vrrp` line.
-    out.value("advertisement_interval", "100ms");
+    out.value("advertisement_interval", ADVERTISEMENT_INTERVAL);
+    if let Some(dead_interval) = vip.dead_interval {
+        out.value("dead_interval", dead_interval);
+    }
     common_or_per_node(out, "preempt", vip, |node| {
         (!node.preempt).then_some(Value::Boolean(false))
     });
@@ -155,7 +155,7 @@ fn track_entry(track: &Track) -> Value {
 fn vrrp_table(vip: &Vip) -> Option<Value> {
     let instance = vip.first();
     let is_ipv6 = instance.advertised.first()?.is_ipv6();
-    let version = if is_ipv6 { 3 } else { instance.version };
+    let version = instance.effective_version();
     let mut cells = vec![cell("vrid", instance.vrid?), cell("version", version)];
     if let Some(password) = &instance.password {
         cells.push(cell("auth_pass", password));
@@ -167,12 +167,7 @@ fn vrrp_table(vip: &Vip) -> Option<Value> {
         let peers = vip.peers.iter().filter(|peer| peer.is_ipv6() == is_ipv6);
         cells.push(cell("peers", list(peers)));
     }
-    let mut interval = instance
-        .advertisement_interval
-        .unwrap_or(Duration::from_secs(1));
-    if version == 2 {
-        interval = Duration::from_secs((interval + Duration::from_millis(500)).as_secs().max(1));
-    }
+    let interval = instance.effective_interval();
     cells.push(cell("advertisement_interval", interval));
     let advertised = instance.advertised.iter().map(ToString::to_string);
     if advertised

@@ -32,7 +32,7 @@ pub use self::health_check::*;
 pub use self::limits::*;
 pub use self::pattern::*;
 pub use self::per_node::*;
-pub(crate) use self::ports::*;
+pub use self::ports::*;
 pub use self::routes::*;
 pub use self::services::*;
 pub use self::shared_ports::*;

@@ -31,6 +31,6 @@ impl fmt::Display for Ports {
 }
 
 /// Whether a listener at `listen` gets the clients of the address `ip`.
-pub(crate) fn includes(listen: IpAddr, ip: IpAddr) -> bool {
+pub fn includes(listen: IpAddr, ip: IpAddr) -> bool {
     listen == ip || listen.is_unspecified() && listen.is_ipv4() == ip.is_ipv4()
 }

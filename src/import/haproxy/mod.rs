@@ -23,7 +23,7 @@ mod surroundings;
 mod syntax;
 mod values;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::path::Path;
 
 use self::keywords::{Context, GLOBAL};
@@ -87,8 +87,17 @@ pub(super) fn split_by_node(files: &[File]) -> Vec<(&[File], Option<String>)> {
     nodes
 }
 
-/// Reads the files of one node. Returns their services, and the options of `[proxy]` and `[log]`.
-pub(super) fn read(files: &[File], host: Host<'_>, report: &mut Report) -> (Vec<Service>, Options) {
+/// What the haproxy files of one node become.
+pub(crate) struct HaproxyFiles {
+    pub(crate) services: Vec<Service>,
+    /// The options of `[proxy]` and `[log]`.
+    pub(crate) globals: Options,
+    /// The ports at which haproxy listens and no service does, such as that of its stats page.
+    pub(crate) closed_ports: BTreeSet<u16>,
+}
+
+/// Reads the files of one node.
+pub(super) fn read(files: &[File], host: Host<'_>, report: &mut Report) -> HaproxyFiles {
     let sections = syntax::read(
         files.iter().flat_map(|(_, text)| text.lines()),
         host,
@@ -121,7 +130,25 @@ pub(super) fn read(files: &[File], host: Host<'_>, report: &mut Report) -> (Vec<
         report,
     );
     logs::report_differences(&sections, &options, report);
-    (services, options)
+    let mut closed_ports = bound_ports(&sections);
+    for listener in services.iter().flat_map(|service| &service.listen) {
+        closed_ports.remove(&listener.address.port());
+    }
+    HaproxyFiles {
+        services,
+        globals: options,
+        closed_ports,
+    }
+}
+
+/// The single ports of all `bind` lines.
+fn bound_ports(sections: &[Section]) -> BTreeSet<u16> {
+    let lines = sections.iter().flat_map(|section| &section.lines);
+    let binds = lines.filter(|line| line.word(0) == "bind");
+    let addresses = binds.flat_map(|line| line.word(1).split(','));
+    addresses
+        .filter_map(|address| address.rsplit_once(':')?.1.parse().ok())
+        .collect()
 }
 
 fn read_globals(section: &Section, options: &mut Options, report: &mut Report) {

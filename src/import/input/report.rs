@@ -37,6 +37,8 @@ impl fmt::Display for ReportLine {
 pub enum Severity {
     /// The line is not needed, or chinthe does the same in another way.
     Note,
+    /// The import has made a choice that the operator should know, and can change.
+    Chosen,
     /// The line contained a mistake, which the new configuration does not have.
     Repaired,
     /// The new configuration is complete, but the operator has to do or verify something outside of

@@ -65,6 +65,26 @@ pub(crate) struct Instance {
     pub(crate) notify: BTreeMap<String, Vec<String>>,
 }
 
+impl Instance {
+    /// The version of VRRP that keepalived uses. IPv6 needs version 3.
+    pub(crate) fn effective_version(&self) -> u8 {
+        let is_ipv6 = self.advertised.first().is_some_and(IpAddr::is_ipv6);
+        if is_ipv6 { 3 } else { self.version }
+    }
+
+    /// The `advert_int` that keepalived uses. VRRP 2 has only whole seconds.
+    pub(crate) fn effective_interval(&self) -> Duration {
+        let interval = self
+            .advertisement_interval
+            .unwrap_or(Duration::from_secs(1));
+        if self.effective_version() == 2 {
+            Duration::from_secs((interval + Duration::from_millis(500)).as_secs().max(1))
+        } else {
+            interval
+        }
+    }
+}
+
 /// An entry of `track_script`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TrackedScript {

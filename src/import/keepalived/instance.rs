@@ -232,7 +232,8 @@ fn read_setting(instance: &mut Instance, statement: &Line, report: &mut Report) 
         },
         "advert_int" => {
             instance.advertisement_interval = parse_seconds(argument);
-            statement.remark(Note, "chinthe nodes use 100ms; kept as a comment", report);
+            let text = "chinthe nodes advertise every 100ms, and `dead_interval` says how long they wait; kept as a comment";
+            statement.remark(Note, text, report);
         }
         "version" => instance.version = read_version(statement, instance.version),
         "authentication" => read_authentication(instance, statement, report),

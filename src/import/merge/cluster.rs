@@ -1,12 +1,14 @@
 //! Combines the files of several nodes into one cluster.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
 use chinthe_config::{MAX_SHARED_PORTS, is_name, options as key};
 
+use super::dead_interval;
 use super::vips::{DEFAULT_PRIORITY, Vip, VipMerger};
+use crate::haproxy::HaproxyFiles;
 use crate::input::host::Host;
 use crate::input::report::{Report, Severity, contains};
 use crate::input::words::valid_name;
@@ -32,7 +34,7 @@ pub(crate) struct Cluster {
 pub(crate) fn combine(
     nodes: &[KeepalivedFile],
     given: &[(String, IpAddr)],
-    proxies: Vec<(Vec<Service>, Options)>,
+    proxies: Vec<HaproxyFiles>,
     host: Host<'_>,
     reports: &mut [Report],
 ) -> Cluster {
@@ -41,8 +43,11 @@ pub(crate) fn combine(
         .flat_map(|node| node.services.clone())
         .collect();
     let mut globals = Options::default();
-    for (index, (more, options)) in proxies.into_iter().enumerate() {
-        services.extend(more);
+    let mut closed_ports = BTreeSet::new();
+    for (index, files) in proxies.into_iter().enumerate() {
+        let options = files.globals;
+        services.extend(files.services);
+        closed_ports.extend(files.closed_ports);
         if index > 0 && options != globals {
             let text = "`global`: the first file has other settings, which are used";
             reports[nodes.len() + index].left_out(0, text);
@@ -77,8 +82,9 @@ pub(crate) fn combine(
         .iter()
         .filter(|service| service.file >= nodes.len());
     let of_haproxy = of_haproxy.map(|service| service.name.clone()).collect();
-    let (vips, checks) =
-        VipMerger::new(&names, of_haproxy, host, reports).merge(nodes, &vrrp_peers);
+    let merger = VipMerger::new(&names, of_haproxy, closed_ports, host, reports);
+    let (mut vips, checks) = merger.merge(nodes, &vrrp_peers);
+    dead_interval::choose(&mut vips, &services, &mut reports[0]);
     let of_keepalived = services
         .iter_mut()
         .filter(|service| service.file < nodes.len());

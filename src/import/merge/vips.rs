@@ -1,6 +1,6 @@
 //! Merges the VRRP instances of several nodes into VIPs, and decides what replaces their scripts.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ pub(crate) struct Vip {
     pub(crate) is_on_all_nodes: bool,
     pub(crate) track: Vec<Track>,
     pub(crate) peers: Vec<IpAddr>,
+    pub(crate) dead_interval: Option<Duration>,
 }
 
 impl Vip {
@@ -52,6 +53,8 @@ pub(crate) struct VipMerger<'a> {
     names: &'a [String],
     /// Names of the services that replace haproxy.
     services: Vec<String>,
+    /// The ports at which only haproxy has listened.
+    closed_ports: BTreeSet<u16>,
     /// Scripts that become checks, by name.
     checks: BTreeMap<String, Script>,
     host: Host<'a>,
@@ -62,12 +65,14 @@ impl<'a> VipMerger<'a> {
     pub(crate) fn new(
         names: &'a [String],
         services: Vec<String>,
+        closed_ports: BTreeSet<u16>,
         host: Host<'a>,
         reports: &'a mut [Report],
     ) -> Self {
         Self {
             names,
             services,
+            closed_ports,
             checks: BTreeMap::new(),
             host,
             reports,
@@ -160,6 +165,7 @@ impl<'a> VipMerger<'a> {
             is_on_all_nodes: false,
             track,
             peers,
+            dead_interval: None,
         })
     }
 
@@ -241,7 +247,8 @@ impl<'a> VipMerger<'a> {
                 self.reports[index].left_out(tracked.line, text);
             }
             let weight = tracked.weight.unwrap_or(script.weight);
-            let (key, names) = if self.is_about(script, "haproxy") && !self.services.is_empty() {
+            let needs_haproxy = self.is_about(script, "haproxy") || self.uses_closed_port(script);
+            let (key, names) = if needs_haproxy && !self.services.is_empty() {
                 self.report_replacement(index, script);
                 ("service", self.services.clone())
             } else {
@@ -274,6 +281,16 @@ impl<'a> VipMerger<'a> {
             (None, Some(_)) => code_of(&script.command, self.host),
         };
         text.to_ascii_lowercase().contains(program)
+    }
+
+    /// Whether a script names a port that closes with haproxy, as in `curl http://localhost:1967/health`.
+    fn uses_closed_port(&self, script: &Script) -> bool {
+        let code = code_of(&script.command, self.host);
+        code.split(':').skip(1).any(|after_colon| {
+            let mut digits = after_colon.split(|c: char| !c.is_ascii_alphanumeric());
+            let port = digits.next().and_then(|digits| digits.parse().ok());
+            port.is_some_and(|port| self.closed_ports.contains(&port))
+        })
     }
 
     /// Only the operator knows whether a proxy that stays may serve on two nodes, and at which ports.
@@ -413,11 +430,16 @@ impl<'a> VipMerger<'a> {
             .map(|track| track.weight.weight.max(0))
             .fold(0, i16::saturating_add);
         let exceeds = self.services.len() > 1 && highest.saturating_add(added) > MAX_PRIORITY;
-        let mut is_required = false;
+        let is_required_service =
+            |track: &Track| track.key == "service" && track.weight.weight == 0;
+        let is_required = vip.track.iter().any(is_required_service);
+        // Without preemption no weight moves a VIP. It leaves a node without backends anyway.
+        if vip.instances.iter().all(|(_, instance)| !instance.preempt) {
+            vip.track.retain(|track| !is_required_service(track));
+        }
         for track in vip.track.iter_mut().filter(|track| track.key == "service") {
             let weight = &mut track.weight.weight;
             if *weight == 0 {
-                is_required = true;
                 *weight = -(gap + 1).min(MAX_PRIORITY);
             } else if *weight > 0 && exceeds {
                 *weight = -*weight;

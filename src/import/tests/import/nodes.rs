@@ -118,7 +118,7 @@ fn a_file_belongs_to_the_node_that_it_shows_or_else_to_the_next_one() {
             imported
                 .report
                 .iter()
-                .all(|line| line.severity == Severity::Note)
+                .all(|line| line.severity <= Severity::Chosen)
         );
         let config = config(&imported);
         assert_eq!(config.vips[0].priority.on(first), Some(&150), "{line}");

@@ -212,3 +212,47 @@ fn a_file_of_this_machine_that_chinthe_would_not_run_or_read_is_reported() {
         );
     }
 }
+
+const PROXY: &str = "listen web\n  bind *:80\n  server a 10.0.0.5:80\n";
+
+#[test]
+fn a_vip_waits_as_long_as_keepalived_if_a_needless_failover_can_do_harm() {
+    let elsewhere = PROXY.replace('*', "10.0.0.8");
+    for (lines, haproxy, seconds, severity) in [
+        ("", PROXY, None, Severity::Chosen),
+        ("notify_master /bin/true", PROXY, Some(3), Severity::Chosen),
+        ("advert_int 2", "", Some(6), Severity::Chosen),
+        ("", &elsewhere, Some(3), Severity::Chosen),
+        ("advert_int 4", "", Some(10), Severity::LeftOut),
+    ] {
+        let imported = import_texts(&format!("{INSTANCE}{lines}\n}}\n"), haproxy);
+        let imported = imported.expect("the file has a VIP");
+        let dead_interval = config(&imported).vips[0].dead_interval;
+        assert_eq!(dead_interval.map(|time| time.as_secs()), seconds, "{lines}");
+        let mut reported = remarks(&imported, severity);
+        reported.retain(|line| line.contains("dead_interval"));
+        assert_eq!(reported.len(), 1, "{lines}: {reported:?}");
+    }
+}
+
+#[test]
+fn a_required_haproxy_script_gets_no_weight_without_preemption() {
+    let text = format!(
+        "vrrp_script up {{\n script \"killall -0 haproxy\"\n}}\n{INSTANCE}  nopreempt\n  track_script {{\n    up\n  }}\n}}\n"
+    );
+    let imported = import_texts(&text, PROXY).expect("the file has a VIP");
+    assert_eq!(config(&imported).vips[0].track, []);
+}
+
+#[test]
+fn a_script_that_asks_the_stats_port_of_haproxy_is_replaced_by_its_services() {
+    let haproxy = format!("{PROXY}frontend stats\n  mode http\n  bind *:1967\n  stats enable\n");
+    for (port, checks) in [(1967, 0), (19670, 1), (80, 1)] {
+        let text = format!(
+            "vrrp_script up {{\n script \"/usr/bin/curl http://localhost:{port}/health\"\n weight -20\n}}\n{INSTANCE}  track_script {{\n    up\n  }}\n}}\n"
+        );
+        let config = config(&import_texts(&text, &haproxy).expect("the file has a VIP"));
+        assert_eq!(config.checks.len(), checks, "{port}");
+        assert_eq!(config.vips[0].track[0].weight, -20);
+    }
+}

@@ -60,7 +60,8 @@ fn lines_of_the_tutorial_that_are_not_needed_are_explained() {
     let imported = import_tutorial();
     for line in [
         "note: keepalived-ha1.conf:2: script chk_haproxy: replaced by tracking `myweb`, which also notices that all backends are down",
-        "note: keepalived-ha1.conf:13: `advert_int 2`: chinthe nodes use 100ms; kept as a comment",
+        "note: keepalived-ha1.conf:13: `advert_int 2`: chinthe nodes advertise every 100ms, and `dead_interval` says how long they wait; kept as a comment",
+        "chosen: keepalived-ha1.conf: `vi_1`: a silent machine is replaced after 0.15 s; to wait through a pause such as a snapshot, as keepalived did, add `dead_interval = \"6s\"`",
         "note: keepalived-ha1.conf:14: `virtual_router_id 101`: only `chinthe adopt` needs it; kept as a comment",
         "note: haproxy.cfg:4: `chroot /var/lib/haproxy`: only concerns haproxy's own process",
         "note: haproxy.cfg:23: `option httplog`: haproxy's logs only; see `chinthe events` and the metrics",
