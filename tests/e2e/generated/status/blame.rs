@@ -48,7 +48,7 @@ fn judge_problem(cluster: &Cluster<Planned>, problem: &Problem) -> Option<Violat
         return (!is_right).then_some(Violation::StatusBlamesFirewall);
     }
     // Other problems list nodes without blame, such as the candidates for a VIP.
-    let is_about_node = plan.nodes.contains(&problem.subject.as_str())
+    let is_about_node = plan.members().contains(&problem.subject.as_str())
         || problem.kind.starts_with("path_") && !message.contains("backends");
     let is_from_cut_off_node = problem.nodes.iter().any(|node| is_cut_off(plan, node));
     let blames_node =
@@ -136,7 +136,7 @@ fn named_machines(cluster: &Cluster<Planned>, text: &str) -> Vec<&'static str> {
         ];
         words.iter().any(|word| text.contains(word))
     };
-    let mut names = [cluster.plan.nodes, cluster.plan.setup.backends()].concat();
+    let mut names = [&cluster.plan.members(), cluster.plan.setup.backends()].concat();
     names.retain(|name| cluster.lab.machine(name).is_ok_and(is_named));
     names
 }

@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use super::files::{ADVERTISEMENT_INTERVAL, BACKEND_PORT, FALL, check_options};
+use super::files::{BACKEND_PORT, FALL, check_options, timers};
 use super::observation::Observation;
 use super::plan::{Check, Families, Fault, Limit, Plan};
 use super::violation::{Violation, Violations};
@@ -36,13 +36,14 @@ pub(super) fn configuration(plan: &Plan) -> String {
         ("tcp", Check::Tcp)
     };
     let check = check_options(check, FALL);
+    let timers = timers(plan);
     format!(
         "[[vip]]
 name = '{VIP_NAME}'
 interface = 'eth1'
 address = '{ip}'
 priority = {{ {holder} = 101 }}
-advertisement_interval = '{ADVERTISEMENT_INTERVAL}'
+{timers}
 track = [{{ service = '{SERVICE_NAME}', weight = 2 }}]
 [[service]]
 name = '{SERVICE_NAME}'

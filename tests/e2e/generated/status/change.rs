@@ -55,7 +55,7 @@ pub(super) fn check(
 }
 
 fn write_files(cluster: &Cluster<Planned>, text: &str) -> Outcome {
-    for name in cluster.plan.running_nodes() {
+    for name in cluster.plan.running_members() {
         fs::write(cluster.lab.node(name)?.config(), text)?;
     }
     Ok(())

@@ -48,7 +48,7 @@ impl Cluster<Planned> {
         let process = Command::new(program).stdin(Stdio::piped()).spawn()?;
         let lab = Lab::builder(sandbox)
             .program(seeds::program())
-            .nodes(plan.nodes.len())
+            .nodes(plan.members().len())
             .backends(bystander::BACKEND_NUMBER)
             .config(ConfigSource::Text(files::configuration(plan)))
             .without_daemons()
@@ -67,6 +67,9 @@ impl Cluster<Planned> {
         }
         for name in plan.nodes {
             cluster.start_node(name)?;
+        }
+        if let Some(witness) = plan.witness {
+            cluster.lab.node(witness)?.start()?;
         }
         Ok(cluster)
     }

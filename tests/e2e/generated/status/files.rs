@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use super::bystander;
-use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Limit, Plan, Setup};
+use super::plan::{CHECKED_PORT, Check, FIRST_HOLDER, Interruption, Limit, Plan, Setup};
 use super::server::HEALTH_PATH;
 
 pub(super) const VIP_NAME: &str = "vi_1";
@@ -25,7 +25,7 @@ pub(super) const FALL: u32 = 2;
 /// This time and the advertisement interval are longer than the defaults, so that many clusters can
 /// share a busy machine.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(3);
-pub(super) const ADVERTISEMENT_INTERVAL: &str = "500ms";
+const ADVERTISEMENT_INTERVAL: &str = "500ms";
 
 pub(super) fn configuration(plan: &Plan) -> String {
     without_bystander(plan) + &bystander::configuration(plan)
@@ -55,13 +55,16 @@ fn cluster(plan: &Plan) -> Vec<String> {
     if plan.has_majority {
         lines.push("quorum = 'majority'".into());
     }
+    if let Some(witness) = plan.witness {
+        lines.push(format!("witness = ['{witness}']"));
+    }
     let addresses = (21..)
-        .take(plan.nodes.len())
+        .take(plan.members().len())
         .map(|host| format!("192.168.56.{host}"));
     if plan.lists_nodes {
         lines.push("[cluster.nodes]".into());
         lines.extend(
-            plan.nodes
+            plan.members()
                 .iter()
                 .zip(addresses)
                 .map(|(name, ip)| format!("{name} = '{ip}'")),
@@ -82,7 +85,7 @@ fn vip(plan: &Plan) -> Vec<String> {
         format!("[[vip]]\nname = '{VIP_NAME}'\ninterface = 'eth1'"),
         format!("addresses = {}", array(plan.vip_addresses())),
         format!("priority = {{ {preferred} = 101 }}"),
-        format!("advertisement_interval = '{ADVERTISEMENT_INTERVAL}'"),
+        timers(plan),
     ];
     if plan.is_active_all {
         lines.push("active = 'all'".into());
@@ -101,6 +104,16 @@ fn vip(plan: &Plan) -> Vec<String> {
         ));
     }
     lines
+}
+
+/// The timers of each VIP.
+pub(super) fn timers(plan: &Plan) -> String {
+    let interval = format!("advertisement_interval = '{ADVERTISEMENT_INTERVAL}'");
+    if plan.interruption == Some(Interruption::PauseWithinDeadInterval) {
+        format!("{interval}\ndead_interval = '{HANG_TIMEOUT:?}'")
+    } else {
+        interval
+    }
 }
 
 fn local_check(plan: &Plan) -> Vec<String> {

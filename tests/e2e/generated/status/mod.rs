@@ -24,12 +24,15 @@
 //!     unless the fault takes their nodes away.
 //! 11. If clients fail after the reload of a mistaken file, that command has warned. A refused reload
 //!     costs no client. The command names a node that is off, and accepts the old file again.
+//! 12. A short pause of the holder's machine, or a short loss of its own address, ends no connection.
+//!     A pause within `dead_interval` moves no VIP.
 
 mod blame;
 mod bystander;
 mod change;
 mod cluster;
 mod files;
+mod interruption;
 mod next_step;
 mod observation;
 mod pauses;
@@ -116,9 +119,15 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
     );
     let mut cluster = Cluster::<Planned>::start(sandbox, &plan)?;
     let mut wire = Wire::watch(&cluster.lab, &plan)?;
-    let baseline = await_start(&cluster, &wire)?;
+    let mut baseline = await_start(&cluster, &wire)?;
     if !plan.is_udp() {
         wire.open_connections(&cluster.lab)?;
+    }
+    if let Some(interruption) = plan.interruption {
+        let mut found = Violations::new();
+        interruption::check(&cluster, &wire, interruption, &mut found)?;
+        report(seed, &found)?;
+        baseline = await_start(&cluster, &wire)?;
     }
     if plan.has_clients_on_nodes {
         wire.start_clients_on_nodes(&cluster.lab, &plan)?;
@@ -157,7 +166,12 @@ fn run(sandbox: Sandbox, seed: u64) -> Outcome {
         next_step::check_after_repair(&mut cluster, &wire, &mut found)?;
     }
     wire.log("the end");
-    for (violation, example) in &found {
+    report(seed, &found)
+}
+
+/// Prints the violations, and fails if there are any.
+fn report(seed: u64, found: &Violations) -> Outcome {
+    for (violation, example) in found {
         println!(
             "property {}, {violation:?} : {example}",
             violation.property()

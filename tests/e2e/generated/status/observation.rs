@@ -107,7 +107,7 @@ impl Observation {
         let clients = wire.results(since);
         let holders = find_holders(lab, &cluster.plan)?;
         let mut statuses = BTreeMap::new();
-        for name in cluster.plan.running_nodes() {
+        for name in cluster.plan.running_members() {
             statuses.insert(name, Status::of(lab.node(name)?)?);
         }
         let alerts = find_alerts(lab)?;
@@ -172,9 +172,9 @@ pub(super) fn is_critical(alert: &Alert) -> bool {
 fn run_doctors(cluster: &Cluster<Planned>) -> Result<Vec<Finding>, Box<dyn Error>> {
     let plan = &cluster.plan;
     if plan.has(&[Fault::DaemonHangs]) {
-        return run_doctors_on(cluster, plan.nodes);
+        return run_doctors_on(cluster, &plan.members());
     }
-    let mut findings = run_doctors_on(cluster, &plan.running_nodes())?;
+    let mut findings = run_doctors_on(cluster, &plan.running_members())?;
     if plan.has(&[Fault::DaemonStops]) {
         // There `doctor` opens the cluster's port, so another `doctor` would take it for a daemon.
         for &name in &plan.faulty {

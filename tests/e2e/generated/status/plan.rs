@@ -96,6 +96,19 @@ pub(super) enum Mistake {
     VipAddress,
 }
 
+/// A short event on the first holder, before the lasting fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Interruption {
+    /// The whole machine stands still, as for a snapshot.
+    Pause,
+    /// The same, and the VIPs have a `dead_interval` that is longer than the pause.
+    PauseWithinDeadInterval,
+    /// The node's own IPv4 address is away, as while a DHCP client restarts.
+    AddressLoss,
+    /// A restart of the network service removes the VIPs, too.
+    AddressFlush,
+}
+
 /// The machines that have the fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Place {
@@ -110,7 +123,10 @@ pub(super) enum Place {
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) setup: Setup,
+    /// The nodes that can hold a VIP.
     pub(super) nodes: &'static [&'static str],
+    /// A further node that only votes. It never has a fault.
+    pub(super) witness: Option<&'static str>,
     pub(super) families: Families,
     pub(super) is_active_all: bool,
     pub(super) has_majority: bool,
@@ -159,6 +175,7 @@ pub(super) struct Plan {
     pub(super) stops_gracefully: bool,
     /// The operator changes the file while the fault lasts.
     pub(super) mistake: Option<Mistake>,
+    pub(super) interruption: Option<Interruption>,
 }
 
 impl Setup {
@@ -287,6 +304,7 @@ impl Plan {
         let mut plan = Self {
             setup,
             nodes,
+            witness: None,
             families,
             is_active_all: matches!(setup, Proxy | LocalPorts) && random.coin(),
             has_majority,
@@ -322,6 +340,7 @@ impl Plan {
             lists_local_ports: setup == LocalPorts,
             stops_gracefully: false,
             mistake: None,
+            interruption: None,
         };
         // Both faults have the same places and ports.
         if plan.has(&[Fault::ProgramHangs]) && random.per_mille(400) {
@@ -341,6 +360,18 @@ impl Plan {
         plan.drains_after_repair = random.per_mille(300);
         if setup == Proxy && plan.has(&[Fault::ProgramIsFull]) && is_on_nodes {
             plan.reached_limit = Some(random.pick(&[Limit::Service, Limit::Node, Limit::Backends]));
+        }
+        // The guide adds a witness to an even number of nodes.
+        if has_majority && nodes.len().is_multiple_of(2) && random.per_mille(600) {
+            plan.witness = Some(NODES[nodes.len()]);
+        }
+        if random.per_mille(300) {
+            plan.interruption = Some(random.pick(&[
+                Interruption::Pause,
+                Interruption::PauseWithinDeadInterval,
+                Interruption::AddressLoss,
+                Interruption::AddressFlush,
+            ]));
         }
         plan
     }
@@ -416,15 +447,20 @@ impl Plan {
         self.lacks_verdict = self.has_backups && loses_primary && random.coin();
     }
 
+    /// The nodes and the witness.
+    pub(super) fn members(&self) -> Vec<&'static str> {
+        self.nodes.iter().copied().chain(self.witness).collect()
+    }
+
     pub(super) fn survives_loss_of_a_node(&self) -> bool {
-        !self.has_majority || self.nodes.len() > 2
+        !self.has_majority || self.members().len() > 2
     }
 
     /// Whether the fault leaves too few voters for a majority.
     pub(super) fn loses_majority(&self) -> bool {
         let loses_votes = self.fault.is_some_and(|(fault, _)| fault.ends_daemon())
             || self.has(&[Fault::ClusterPortClosed]);
-        let lacks_voters = 2 * self.faulty.len() >= self.nodes.len();
+        let lacks_voters = 2 * self.faulty.len() >= self.members().len();
         self.has_majority && loses_votes && lacks_voters && !self.is_on_backends()
     }
 
@@ -477,6 +513,12 @@ impl Plan {
         let ends_daemon = self.fault.is_some_and(|(fault, _)| fault.ends_daemon());
         let runs = |name: &&str| !(ends_daemon && self.is_faulty(name));
         self.nodes.iter().copied().filter(runs).collect()
+    }
+
+    /// The running nodes and the witness.
+    pub(super) fn running_members(&self) -> Vec<&'static str> {
+        let nodes = self.running_nodes().into_iter();
+        nodes.chain(self.witness).collect()
     }
 
     /// Whether the fault fails the health check of a backend, or the check of a local program.

@@ -39,6 +39,8 @@ pub(super) enum Violation {
     RefusedReloadHasEffect,
     ReloadOmitsNode,
     NoWayBack,
+    InterruptionEndsConnection,
+    PauseMovesVip,
 }
 
 impl Violation {
@@ -71,6 +73,7 @@ impl Violation {
             | Self::RefusedReloadHasEffect
             | Self::ReloadOmitsNode
             | Self::NoWayBack => 11,
+            Self::InterruptionEndsConnection | Self::PauseMovesVip => 12,
         }
     }
 }
