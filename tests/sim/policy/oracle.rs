@@ -169,9 +169,9 @@ impl Oracle<'_> {
         let mut recent = evidence.recent(now).iter();
         let is_repaired = recent.all(|moment| moment.facts.conditions[node].is_empty());
         let mut failures = evidence.failures(Surely, node, holder, now);
-        failures
-            .challenger
-            .retain(|one| !evidence.is_hidden(*one, node, now));
+        failures.challenger.retain(|one| {
+            !(matches!(one, Indicator::Port(_)) && evidence.is_hidden(*one, node, now))
+        });
         let is_higher = failures.lead() >= 0
             && self.preempts(node)
             && self
@@ -228,8 +228,13 @@ impl Oracle<'_> {
                 .all(|moment| self.serves(moment, node))
         };
         let is_contested = serves(holder) || serves(node) || !self.setup.shows_open_ports();
-        let is_better =
-            is_eligible && is_contested && (is_healthier || is_higher && self.preempts(node));
+        // After a try, `check_try` has the time for a node that is still marked.
+        let was_tried = self.evidence.may_be_marked(node, now)
+            && self.moves.iter().any(|one| one.to == node && one.is_try);
+        let is_better = is_eligible
+            && is_contested
+            && !was_tried
+            && (is_healthier || is_higher && self.preempts(node));
         if is_better {
             let failed: Vec<Indicator> = failures.only_on_holder().collect();
             let mut repaired = self.evidence.failures(Surely, node, holder, now);
@@ -294,7 +299,9 @@ impl Oracle<'_> {
                 .has(node, Condition::PoweredOff)
         };
         let has_lost_node = (0..self.setup.nodes).any(|node| before.runs(node) && is_off(node));
-        let is_voluntary = !has_lost_node && self.evidence.is_surely_eligible(from, now);
+        let is_voluntary = !has_lost_node
+            && !self.closes_during_other_failure(from, now)
+            && self.evidence.is_surely_eligible(from, now);
         let is_escape = failures.only_on_holder().next().is_some();
         let is_return = is_voluntary && !is_speculative && !is_escape && !self.is_commanded(now);
         let lacks_reason = is_voluntary && !is_speculative && !self.may_replace(to, from, now);
@@ -494,6 +501,21 @@ impl Oracle<'_> {
 
     fn candidates(&self, now: usize) -> impl Iterator<Item = usize> {
         (0..self.setup.nodes).filter(move |node| self.evidence.is_surely_eligible(*node, now))
+    }
+
+    /// Whether a port has just closed on a holder whose path checks failed already. With two such faults
+    /// at once, a closed port may count against the first node that notices it.
+    fn closes_during_other_failure(&self, holder: usize, now: usize) -> bool {
+        let before = self.evidence.recent(now)[0].facts;
+        let facts = self.evidence.moments[now].facts;
+        let has_closed = |port| {
+            facts.has(holder, Condition::Closed(port))
+                && !before.has(holder, Condition::Closed(port))
+        };
+        self.ports().any(has_closed)
+            && self
+                .ports()
+                .any(|port| !before.admits_clients(holder, port))
     }
 
     /// Whether backends have only just become unreliable.
