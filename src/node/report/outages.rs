@@ -8,6 +8,7 @@ use chinthe_config::{self as config, Config};
 use chinthe_report::status::{
     Checked, CheckedPath, Outage, PathError, PathFault, Problem, Verdict, Vip, local_port_name,
 };
+use chinthe_wire::service_id;
 
 /// The outage of a service, if it has one. `problems` has each problem with the node that sees it.
 pub(super) fn of_service(
@@ -38,6 +39,32 @@ pub(super) fn of_service(
         _ => false,
     });
     is_lasting.then_some(Outage::NoHolder)
+}
+
+/// The outages of the services at a VIP, for [`Vip::outages`] on a witness. The status of a witness
+/// lists no services, but its first line has to name the same outages as that of the other nodes.
+pub(super) fn of_witnessed_services(
+    configured: &config::Vip,
+    config: &Config,
+    vip: &Vip,
+    problems: &[(&str, &Problem)],
+) -> BTreeMap<String, Outage> {
+    let mut outages = BTreeMap::new();
+    if problems.is_empty() || vip.holder.is_none() {
+        return outages;
+    }
+    // A witness keeps the names of the services only in this list.
+    let names: BTreeSet<_> = config.disabled_backends.iter().map(|(service, _)| service).collect();
+    for name in names {
+        if !configured.services.contains(&service_id(name)) {
+            continue;
+        }
+        let gets_clients = |node: &str| vip.share_of(node) > 0.0;
+        if let Some(outage) = at_vips(name, &[vip], gets_clients, problems) {
+            outages.insert(name.clone(), outage);
+        }
+    }
+    outages
 }
 
 /// The outages of a VIP's local programs, for [`Vip::outages`].

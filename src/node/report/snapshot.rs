@@ -98,6 +98,10 @@ impl Snapshot {
             let mut vip = self.vip(configured, &published)?;
             vip.missing_spare = missing_spares.get(&vip.name).cloned();
             vip.outages = outages::of_programs(configured, config, &vip, &problems);
+            if cluster.is_witness(&self.node.identity.name) {
+                let of_services = outages::of_witnessed_services(configured, config, &vip, &problems);
+                vip.outages.extend(of_services);
+            }
             Some(vip)
         };
         let vips: Vec<_> = config.vips.iter().filter_map(with_outages).collect();

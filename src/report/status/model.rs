@@ -248,7 +248,7 @@ pub struct Vip {
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_ports: Vec<u16>,
     /// The outages of local programs while the VIP has a holder, by the name of the port (`443/tcp`)
-    /// or of the tracked check.
+    /// or of the tracked check. A witness lists no services, and has their outages here, too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub outages: BTreeMap<String, Outage>,
     /// The open connections at `local_ports`, by the name of each node that has some. The nodes

@@ -19,6 +19,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_that_is_cut_off_releases_the_vip_before_another_takes_it),
     test_fn!(without_a_majority_no_node_holds_the_vip_and_the_status_reports_it),
     test_fn!(a_witness_votes_and_holds_nothing),
+    test_fn!(the_first_line_on_a_witness_names_a_service_that_is_down).long(),
     test_fn!(a_daemon_killed_with_its_guard_is_waited_for).long(),
     test_fn!(reloads_to_another_hang_timeout_move_no_vip).heavy(),
 ];
@@ -161,6 +162,19 @@ fn a_witness_votes_and_holds_nothing(sandbox: Sandbox) -> Outcome {
     ha1.power_on()?;
     cluster.await_holder("ha1", WAIT_TIMEOUT)?;
     cluster.assert_one_answerer();
+    Ok(())
+}
+
+fn the_first_line_on_a_witness_names_a_service_that_is_down(sandbox: Sandbox) -> Outcome {
+    let cluster = start(sandbox, "witness = [\"ha3\"]\n")?;
+    let ha3 = cluster.node("ha3")?;
+    for name in ["web1", "web2"] {
+        cluster.lab.web(name)?.stop()?;
+    }
+    cluster.wait_for("the witness to name the outage", || {
+        let printed = ha3.command().arg("status").exit_with(&[3]);
+        printed.is_ok_and(|text| text.starts_with("`myweb` of `vi_1` is down"))
+    })?;
     Ok(())
 }
 
