@@ -228,9 +228,12 @@ impl<'a> Change<'a> {
             reloaded.config
         ))?;
         if let Some(name) = way_back {
-            show(&format!(
-                "to go back, run on {name}: chinthe apply {previous}\n"
-            ))?;
+            let mut command = format!("chinthe apply {previous}");
+            // The way back fails, too, as long as these nodes are off.
+            if !self.options.without.is_empty() {
+                command = format!("{command} --without {}", self.options.without.join(","));
+            }
+            show(&format!("to go back, run on {name}: {command}\n"))?;
         }
         Ok(())
     }

@@ -112,7 +112,7 @@ impl ConfigFile {
         let unreadable = |error| {
             Failure::new(
                 format!("can't read `{}`: {error}", path.display()),
-                "`--config` names the file that is replaced on each node",
+                "on a new node, copy the configuration file and the secret there first; `--config` names another file",
             )
         };
         let named = Entry::of(path).map_err(unreadable)?;

@@ -480,10 +480,9 @@ fn a_lost_connection_restores_the_files_and_only_an_absent_node_can_be_left_out(
     ha2.power_off()?;
     await_problem(lab, "ha1", "member_lost", &["`ha2`"])?;
     assert_has(&apply(lab, &new, &[], 1)?, "`--without ha2`");
-    assert_has(
-        &apply(lab, &new, &["--without", "ha2"], 0)?,
-        "`ha2` is left out",
-    );
+    let output = apply(lab, &new, &["--without", "ha2"], 0)?;
+    assert_has(&output, "`ha2` is left out");
+    assert_has(&output, ".old --without ha2\n");
     assert_files(&lab.nodes()[..1], &new)?;
     assert_eq!(file(ha2)?, DEFAULT_CONFIG);
 
