@@ -312,6 +312,13 @@ impl Proxy {
         workers.flat_map(|worker| worker.shared.frontends.take())
     }
 
+    /// The addresses of clients that have arrived since the last call: one for each service and
+    /// worker at most. The service may have refused them.
+    pub fn take_client_sample(&self) -> impl Iterator<Item = (ServiceId, IpAddr)> {
+        let workers = self.workers.iter();
+        workers.flat_map(|worker| worker.shared.clients.take())
+    }
+
     /// Sets the numbers of connections that the kernel forwards. They count like those of the
     /// workers.
     pub fn set_forwarded(&self, forwarded: Forwarded) {

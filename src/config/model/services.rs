@@ -1,6 +1,6 @@
 //! `[[service]]`: where clients connect, and how their connections are relayed.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use chinthe_core::{Balance, ServiceId};
@@ -65,6 +65,26 @@ pub struct Service {
     pub has_idle_timeout: bool,
     /// The backends in the file's order; may be empty.
     pub backends: Vec<Backend>,
+}
+
+impl Service {
+    /// Whether `allow` is empty, or has this client.
+    pub fn allows(&self, client: IpAddr) -> bool {
+        self.allow.is_empty() || self.allow.iter().any(|network| network.contains(&client))
+    }
+
+    /// Whether connections from this address must send a PROXY header, which names the real client.
+    pub fn is_proxy(&self, address: IpAddr) -> bool {
+        self.accept_proxy
+            .iter()
+            .any(|network| network.contains(&address))
+    }
+
+    /// Whether a connection from this address is that of a client which `allow` and `deny` admit.
+    pub fn admits_directly(&self, address: IpAddr) -> bool {
+        let is_denied = self.deny.iter().any(|network| network.contains(&address));
+        self.allows(address) && !is_denied && !self.is_proxy(address)
+    }
 }
 
 /// `service.timeout`

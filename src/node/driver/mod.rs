@@ -915,7 +915,7 @@ impl Driver {
             &self.node,
             running,
             listeners.missing_ports(),
-            self.services.clients.used(),
+            &self.services.clients,
             clock::now(),
         )
     }

@@ -54,7 +54,11 @@ pub(super) fn of_witnessed_services(
         return outages;
     }
     // A witness keeps the names of the services only in this list.
-    let names: BTreeSet<_> = config.disabled_backends.iter().map(|(service, _)| service).collect();
+    let names: BTreeSet<_> = config
+        .disabled_backends
+        .iter()
+        .map(|(service, _)| service)
+        .collect();
     for name in names {
         if !configured.services.contains(&service_id(name)) {
             continue;

@@ -99,7 +99,8 @@ impl Snapshot {
             vip.missing_spare = missing_spares.get(&vip.name).cloned();
             vip.outages = outages::of_programs(configured, config, &vip, &problems);
             if cluster.is_witness(&self.node.identity.name) {
-                let of_services = outages::of_witnessed_services(configured, config, &vip, &problems);
+                let of_services =
+                    outages::of_witnessed_services(configured, config, &vip, &problems);
                 vip.outages.extend(of_services);
             }
             Some(vip)

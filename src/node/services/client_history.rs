@@ -1,23 +1,30 @@
-//! When clients have last used each address and port of this node's services.
+//! When clients have last used each address and port of this node's services, and which clients.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::setup::ports::Ports;
-use crate::trial::IN_USE_FOR;
 use chinthe_config::Transport;
-use chinthe_core::Time;
+use chinthe_core::{ServiceId, Time};
 
+/// An address counts as used for this long after its last client.
+pub(crate) const IN_USE_FOR: Duration = Duration::from_secs(300);
 /// A listener for all addresses can get clients at any number of them.
 const MAX_ENTRIES: usize = 65_536;
+/// How many of its latest clients are stored for a service.
+const MAX_CLIENTS: usize = 64;
 
 /// The time of the last client, by protocol and address. It outlasts an upgrade.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ClientHistory {
     tcp: BTreeMap<SocketAddr, Time>,
     udp: BTreeMap<SocketAddr, Time>,
+    /// A sample of each service's clients, with the time of their last arrival.
+    #[serde(default)]
+    clients: BTreeMap<ServiceId, BTreeMap<IpAddr, Time>>,
 }
 
 impl ClientHistory {
@@ -32,10 +39,30 @@ impl ClientHistory {
         }
     }
 
+    pub(crate) fn record_client(&mut self, service: ServiceId, address: IpAddr, now: Time) {
+        let times = self.clients.entry(service).or_default();
+        times.insert(address, now);
+        if times.len() > MAX_CLIENTS
+            && let Some((&oldest, _)) = times.iter().min_by_key(|(_, at)| **at)
+        {
+            times.remove(&oldest);
+        }
+    }
+
     pub(crate) fn remove_expired(&mut self, now: Time) {
         for times in [&mut self.tcp, &mut self.udp] {
             times.retain(|_, at| now.since(*at) < IN_USE_FOR);
         }
+        self.clients.retain(|_, times| {
+            times.retain(|_, at| now.since(*at) < IN_USE_FOR);
+            !times.is_empty()
+        });
+    }
+
+    /// The addresses of some of the latest clients of a service.
+    pub(crate) fn clients(&self, service: ServiceId) -> impl Iterator<Item = IpAddr> {
+        let times = self.clients.get(&service).into_iter();
+        times.flat_map(|times| times.keys().copied())
     }
 
     pub(crate) fn used(&self) -> Ports {
@@ -47,8 +74,6 @@ impl ClientHistory {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

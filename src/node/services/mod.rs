@@ -177,6 +177,9 @@ impl Services {
         for (transport, address) in self.proxy.take_used_frontends().chain(forwarded) {
             self.clients.record(transport, address, now);
         }
+        for (service, address) in self.proxy.take_client_sample() {
+            self.clients.record_client(service, address, now);
+        }
     }
 
     /// An input for the core for each service whose clients this node has begun or ceased to

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::reload_messages::ExpectedNode;
 use crate::cluster::roster;
+use crate::services::client_history::ClientHistory;
 use crate::setup::Node;
 use crate::setup::ports::Ports;
 use crate::setup::validation::Running;
@@ -49,6 +50,9 @@ pub(super) struct RunningService {
     pub(super) transport: Transport,
     pub(super) listen: Vec<SocketAddr>,
     pub(super) is_served: bool,
+    /// Some of the clients that the service has admitted in the last five minutes.
+    #[serde(default)]
+    pub(super) clients: Vec<IpAddr>,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -77,7 +81,7 @@ impl Baseline {
         node: &Node,
         running: Running,
         missing_ports: Ports,
-        used_ports: Ports,
+        history: &ClientHistory,
         now: Time,
     ) -> Self {
         let config = &node.config;
@@ -111,6 +115,10 @@ impl Baseline {
             is_served: core
                 .service(service.id)
                 .is_some_and(|service| service.is_healthy() == Some(true)),
+            clients: history
+                .clients(service.id)
+                .filter(|client| service.admits_directly(*client))
+                .collect(),
         });
         let checks = config.checks.iter().map(|check| {
             let result = core.check_result(check.id);
@@ -143,7 +151,7 @@ impl Baseline {
             expected: roster::expected_nodes(core.roster()),
             running,
             missing_ports,
-            used_ports,
+            used_ports: history.used(),
             services: services.collect(),
             backends,
             drained,

@@ -1,21 +1,48 @@
-//! Whether a file removes an address or a port that clients use.
+//! Whether a file removes an address or a port that clients use, or refuses all clients of a service.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use super::baseline::Baseline;
+use crate::services::client_history::IN_USE_FOR;
 use crate::setup::ports::{Ports, overlap};
 use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};
 use chinthe_report::status::list;
 
-/// An address counts as used for this long after its last client.
-pub(crate) const IN_USE_FOR: Duration = Duration::from_secs(300);
-
-/// The finding for the clients of this node that `config` would cut off. The daemon has recorded the
-/// clients of its services. The kernel has the open connections, and the clients of other programs.
+/// The finding for the clients of this node that `config` would cut off.
 pub(super) fn find(config: &Config, baseline: &Baseline) -> Option<Failure> {
+    find_removal(config, baseline).or_else(|| find_mistaken_allow(config, baseline))
+}
+
+/// The finding for a service whose `allow` has none of its latest clients. `deny` is not judged: it
+/// names the clients that the operator wants to cut off, and during an attack those are the latest.
+fn find_mistaken_allow(config: &Config, baseline: &Baseline) -> Option<Failure> {
+    for service in &config.services {
+        let Some(running) = baseline.services.iter().find(|old| old.id == service.id) else {
+            continue;
+        };
+        let Some(example) = running.clients.first() else {
+            continue;
+        };
+        let mut clients = running.clients.iter();
+        if clients.any(|client| service.allows(*client) || service.is_proxy(*client)) {
+            continue;
+        }
+        return Some(Failure::new(
+            format!(
+                "`allow` of `{}` admits none of its latest clients, such as {example}",
+                service.name
+            ),
+            "check the networks of `allow` for a typing error",
+        ));
+    }
+    None
+}
+
+/// The finding for the addresses and ports in use that `config` removes. The daemon has recorded the
+/// clients of its services. The kernel has the open connections, and the clients of other programs.
+fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
     let kept = BTreeSet::from_iter(config.vip_addresses());
     let running = baseline.vips.iter().flat_map(|vip| &vip.addresses);
     let removed: BTreeSet<IpAddr> = running.filter(|ip| !kept.contains(ip)).copied().collect();

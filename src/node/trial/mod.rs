@@ -6,7 +6,7 @@
 //! | the file alone | `chinthe_config::load` | `check`, and all below |
 //! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
 //! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::forecast`] | reload, `apply`, `doctor` |
-//! | the addresses and ports that the file removes although clients use them | `cutoff.rs` | reload, `apply`, `doctor` |
+//! | the addresses and ports that the file removes although clients use them, and an `allow` that refuses all clients | `cutoff.rs` | reload, `apply`, `doctor` |
 //! | the firewall, which only root can read | [`Forecast::add_blocked_services`] | the commands `reload` and `apply` |
 //!
 //! A reload runs the trial in the daemon. `doctor` and `apply` run it in their own process, because
@@ -34,7 +34,6 @@ use chinthe_health::trial::Results;
 
 pub use self::addresses::send_and_connect;
 pub use self::baseline::Baseline;
-pub(crate) use self::cutoff::IN_USE_FOR;
 pub use self::verdict::{Tolerance, judge};
 pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
 pub use crate::setup::ports::{PortState, PortUse};

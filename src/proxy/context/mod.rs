@@ -15,7 +15,7 @@ use std::time::Duration;
 use mio::Registry;
 
 use self::admission::NodeLimits;
-use self::frontends::UsedFrontends;
+use self::frontends::{ClientSample, UsedFrontends};
 use self::service_table::WorkerPlan;
 use crate::balance::pools::PoolTable;
 use crate::balance::selection::BackendSelection;
@@ -401,6 +401,7 @@ pub(crate) struct WorkerShared {
     /// The worker only tries to lock it.
     pub(crate) accepted: Mutex<Vec<AcceptedClient>>,
     pub(crate) frontends: UsedFrontends,
+    pub(crate) clients: ClientSample,
 }
 
 /// A TCP client that a worker has accepted.

@@ -116,6 +116,8 @@ impl Sessions {
                     frontends.record(Some(listener.number), Transport::Udp, || {
                         Some(client.frontend)
                     });
+                    let id = context.service_id(listener.service);
+                    context.shared.clients.record(id, || Some(sender.ip()));
                     self.pass_on(
                         listener.service,
                         client,

@@ -279,6 +279,9 @@ impl Worker {
                 frontends.record(Some(listener.number), Transport::Tcp, || {
                     client.local_addr().ok()
                 });
+                let id = self.context.service_id(service);
+                let address = || client.peer_addr().ok().map(|address| address.ip());
+                self.context.shared.clients.record(id, address);
                 let connection =
                     Connection::accept(client, has_waited, service, slot, &mut self.context);
                 self.connections.fill(slot, connection);

@@ -20,6 +20,7 @@ use crate::support::reload::{answers, digest, force, ready, reload};
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_file_that_would_cause_an_outage_is_refused_unless_it_is_forced),
     test_fn!(the_removal_of_an_address_or_port_in_use_needs_force),
+    test_fn!(an_allow_that_admits_none_of_the_latest_clients_needs_force).long(),
     test_fn!(failures_that_leave_the_clients_served_and_removals_are_only_warnings).long(),
     test_fn!(reload_doctor_and_status_agree_about_a_port_of_another_program).long(),
     test_fn!(the_trial_of_1000_silent_backends_takes_two_timeouts).heavy(),
@@ -280,6 +281,27 @@ fn the_removal_of_an_address_or_port_in_use_needs_force(sandbox: Sandbox) -> Out
         &force(ha1, DEFAULT_CONFIG)?,
         "warning: on `ha1`: the file removes",
     );
+    Ok(())
+}
+
+fn an_allow_that_admits_none_of_the_latest_clients_needs_force(sandbox: Sandbox) -> Outcome {
+    let cluster = cluster::start(sandbox)?;
+    ready(&cluster)?;
+    let lab = &cluster.lab;
+    // The daemon reads its sample of the clients once a second.
+    let since = Instant::now();
+    cluster.wait_for("clients for two seconds", || {
+        since.elapsed() > Duration::from_secs(2)
+    })?;
+    answers(&cluster, Instant::now(), 10)?;
+    let allow =
+        |network| DEFAULT_CONFIG.with_options("service.0", &format!("allow = ['{network}']"));
+    assert_has(
+        &reload_all(lab, &allow("192.168.65.0/24"), 1)?,
+        "`allow` of `myweb` admits none of its latest clients, such as 192.168.56.",
+    );
+    reload_all(lab, &allow("192.168.56.0/24"), 0)?;
+    answers(&cluster, Instant::now(), 10)?;
     Ok(())
 }
 
