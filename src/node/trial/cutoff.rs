@@ -65,8 +65,12 @@ fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
     let open = addresses_with_connections().unwrap_or_default().into_iter();
     let mut lost_ports = baseline.used_ports.clone();
     lost_ports.extend(open.map(|address| (Transport::Tcp, address)));
+    let is_witness = config.cluster.is_witness(&baseline.node);
     lost_ports.retain(|port| {
-        let is_replaced = includes(&new_ports, *port) || is_local_port(config, *port);
+        // A node that becomes a witness closes its ports, but the other nodes serve the VIPs.
+        let is_handed_over = is_witness && kept.contains(&port.1.ip());
+        let is_replaced =
+            is_handed_over || includes(&new_ports, *port) || is_local_port(config, *port);
         removed.contains(&port.1.ip()) || includes(&closed, *port) && !is_replaced
     });
     let mut lost_addresses =
