@@ -16,7 +16,7 @@ use crate::support::edit::Edit;
 use crate::support::firewall::{await_spreading, drop_packets};
 use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::host;
-use crate::support::problems::{await_listed, await_none, await_problem};
+use crate::support::problems::{await_listed, await_none};
 use crate::support::program::Program;
 use crate::support::reload::{INSTALLED, install, tell};
 
@@ -493,7 +493,8 @@ fn the_vip_leaves_a_program_that_binds_only_the_vip_and_returns_after_its_restar
         "path_fails",
         &["no program on `ha1`", ":5001"],
     )?;
-    await_problem(&cluster.lab, "ha2", "no_spare", &["if `ha2` fails"])?;
+    // As a backup, ha1 can't measure this listener. A spare whose only flaw is a mark is a note.
+    await_listed(&cluster.lab, "ha2", "path_avoided", &["`ha1`"])?;
     let _on_vip = cluster
         .lab
         .machine("ha1")?
