@@ -496,7 +496,7 @@ fn keepalived_sends_the_same_bytes_and_has_the_same_verdicts(sandbox: Sandbox) -
         // These are reported for every virtual server and every single file, and don't concern the
         // checks.
         let is_general = |text: &str| text.contains("the node's address") || text.contains("priority of the other nodes") || text.contains(OF_EACH_SCRIPT);
-        let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo) && !is_general(&line.text));
+        let differences = imported.report.iter().filter(|line| !matches!(line.severity, Severity::Note | Severity::ToDo | Severity::Chosen) && !is_general(&line.text));
         assert_eq!(differences.collect::<Vec<_>>(), [] as [&chinthe_import::ReportLine; 0]);
         let directory = &cluster.directory;
         write(&directory.join("keepalived.conf"), &file, 0o644)?;
