@@ -112,7 +112,7 @@ const VIPS: &[Incident] = &[
     ("the network splits", "", faults::split, &["NetworkSplit warning", "VipTwoHolders critical"]),
     ("a link flaps", "", faults::flap, &["VipFlapping warning"]),
     ("a tracked check flaps every minute", TRACKED_CHECK, faults::flap_check, &["CheckFlapping warning check=demote node=ha1 vip=vi_3"]),
-    ("a firewall closes the port on the holder", "", faults::close_port, &["PathFails warning node=ha1"]),
+    ("a firewall closes the port on the holder", "", faults::close_port, &["PathFails warning node=ha1 service=web"]),
     ("a service has no backend, and all firewalls close another port", "", faults::close_port_beside_empty_service, &["ServiceEmpty critical service=web", "VipUnreachable critical service=db vip=vi_2"]),
     ("another host takes the VIP's address", "", faults::take_address, &["VipUsedElsewhere critical vip=vi_1"]),
     ("a service is near its `max_connections`", "", faults::approach_limit, &["ServiceLimitNear warning node=ha1 service=web"]),
