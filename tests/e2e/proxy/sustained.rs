@@ -166,7 +166,15 @@ fn a_firewall_that_drops_reused_ports_fails_no_client_and_pauses_the_reuse(
     );
     nft(lab.machine("web1")?, &[&rules])?;
     send_clients(&lab, OVER_IPV4, 2500)?;
-    assert!(ha1.log_text().contains("reuses none"));
+    // A fast machine serves these clients in less than the second that a port waits before its reuse.
+    let since = Instant::now();
+    lab.wait_for("the ports to wait", WAIT_TIMEOUT, || {
+        since.elapsed() > Duration::from_secs(1)
+    })?;
+    send_clients(&lab, OVER_IPV4, 300)?;
+    lab.wait_for("the pause of the reuse", WAIT_TIMEOUT, || {
+        ha1.log_text().contains("reuses none")
+    })?;
     let retries = sum(ha1, "chinthe_service_connect_retries_total", &[])?;
     assert!((1.0..100.0).contains(&retries), "{retries} retries");
     assert_eq!(problems(ha1)?, []);
