@@ -12,10 +12,10 @@ use super::Driver;
 use super::network::SavedNetwork;
 use crate::guard_supervisor::SavedGuard;
 use crate::report::SavedReport;
-use crate::services::client_history::ClientHistory;
 use crate::setup::listeners::Opened;
 use crate::setup::ports::Ports;
 use crate::setup::validation::Running;
+use crate::trial::ClientHistory;
 use crate::upgrade::{
     Attempt, Link, Message, NewDaemon, PREPARE_TIMEOUT, Predecessor, Purpose, Replaced, Requester,
     Sockets, StartReason, failure,

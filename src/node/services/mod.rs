@@ -1,7 +1,6 @@
 //! How clients reach the backends: through the proxy or through the kernel, also after a VIP has
 //! moved.
 
-pub(crate) mod client_history;
 pub(crate) mod connection_log;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;
@@ -16,13 +15,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::client_history::ClientHistory;
 use self::forwarding::Forwarding;
 use self::listeners::ProxyListeners;
 use self::paths::Paths;
 use self::worker_watch::WorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, Opened};
+use crate::trial::ClientHistory;
 use crate::upgrade::OldDaemons;
 use chinthe_config::{Forward, Transport};
 use chinthe_core::{Core, Input, Time, VipId};

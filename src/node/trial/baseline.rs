@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use super::client_history::ClientHistory;
 use crate::cluster::reload_messages::ExpectedNode;
 use crate::cluster::roster;
-use crate::services::client_history::ClientHistory;
 use crate::setup::Node;
 use crate::setup::ports::Ports;
 use crate::setup::validation::Running;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use super::baseline::Baseline;
-use crate::services::client_history::IN_USE_FOR;
+use super::client_history::IN_USE_FOR;
 use crate::setup::ports::{Ports, overlap};
 use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};

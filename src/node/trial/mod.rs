@@ -15,6 +15,7 @@
 
 mod addresses;
 mod baseline;
+mod client_history;
 mod cutoff;
 mod forecast;
 mod verdict;
@@ -34,6 +35,7 @@ use chinthe_health::trial::Results;
 
 pub use self::addresses::send_and_connect;
 pub use self::baseline::Baseline;
+pub(crate) use self::client_history::ClientHistory;
 pub use self::verdict::{Tolerance, judge};
 pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
 pub use crate::setup::ports::{PortState, PortUse};

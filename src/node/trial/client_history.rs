@@ -11,7 +11,7 @@ use chinthe_config::Transport;
 use chinthe_core::{ServiceId, Time};
 
 /// An address counts as used for this long after its last client.
-pub(crate) const IN_USE_FOR: Duration = Duration::from_secs(300);
+pub(super) const IN_USE_FOR: Duration = Duration::from_secs(300);
 /// A listener for all addresses can get clients at any number of them.
 const MAX_ENTRIES: usize = 65_536;
 /// How many of its latest clients are stored for a service.
