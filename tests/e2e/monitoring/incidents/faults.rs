@@ -285,12 +285,16 @@ pub(super) fn close_port_beside_empty_service(it: &mut Recording<'_>) -> Outcome
     }
     let series = "chinthe_vip_path_up{vip=\"vi_2\",service=\"db\"}";
     let lab = &it.cluster.lab;
+    // The nodes check at different times, and the alert needs the failures of all that check.
     let fails = || {
-        lab.nodes()
-            .iter()
-            .any(|node| node.metric(series).is_ok_and(|up| up == Some(0.0)))
+        let results = lab.nodes().iter().map(|node| node.metric(series).ok());
+        let results: Vec<_> = results.collect();
+        results.contains(&Some(Some(0.0)))
+            && results
+                .iter()
+                .all(|up| matches!(up, Some(None | Some(0.0))))
     };
-    Ok(lab.wait_for(series, WAIT_TIMEOUT, fails)?)
+    Ok(lab.wait_for(series, 2 * WAIT_TIMEOUT, fails)?)
 }
 
 /// ha1 accepts a second secret, and waits for the other nodes.
