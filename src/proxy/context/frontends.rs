@@ -8,62 +8,39 @@ use std::sync::Mutex;
 use chinthe_config::Transport;
 use chinthe_core::ServiceId;
 
-/// How many clients of one listener are recorded between two reads. The address of a TCP client's
-/// socket costs a system call, and a busy listener must not hide a quiet one.
-const SAMPLES: u8 = 32;
 /// The most addresses between two reads. A local client can choose any address of 127.0.0.0/8.
 const MAX_ADDRESSES: usize = 4096;
 
 /// Neither the worker nor the reader waits for the lock.
 #[derive(Debug, Default)]
-pub(crate) struct UsedFrontends(Mutex<Samples>);
-
-#[derive(Debug, Default)]
-struct Samples {
-    /// The recorded clients, by the number of their listener. `None` stands for closed connections.
-    counts: BTreeMap<Option<usize>, u8>,
-    addresses: BTreeSet<(Transport, SocketAddr)>,
-}
+pub(crate) struct UsedFrontends(Mutex<BTreeSet<(Transport, SocketAddr)>>);
 
 impl UsedFrontends {
-    /// Records a client of `listener`, or with `None` the end of a long connection.
-    pub(crate) fn record(
-        &self,
-        listener: Option<usize>,
-        transport: Transport,
-        frontend: impl FnOnce() -> Option<SocketAddr>,
-    ) {
-        let Ok(mut samples) = self.0.try_lock() else {
-            return;
-        };
-        if samples.addresses.len() == MAX_ADDRESSES {
-            return;
-        }
-        let count = samples.counts.entry(listener).or_default();
-        if *count < SAMPLES {
-            *count += 1;
-            samples
-                .addresses
-                .extend(frontend().map(|address| (transport, address)));
+    /// Records a client, or the end of a long connection.
+    pub(crate) fn record(&self, transport: Transport, frontend: SocketAddr) {
+        if let Ok(mut addresses) = self.0.try_lock()
+            && addresses.len() < MAX_ADDRESSES
+        {
+            addresses.insert((transport, frontend));
         }
     }
 
     /// The addresses since the last call.
     pub(crate) fn take(&self) -> BTreeSet<(Transport, SocketAddr)> {
         let taken = self.0.try_lock().map(|mut all| std::mem::take(&mut *all));
-        taken.unwrap_or_default().addresses
+        taken.unwrap_or_default()
     }
 }
 
 /// The address of one client of each service since the last read. Neither the worker nor the reader
 /// waits for the lock.
 #[derive(Debug, Default)]
-pub(crate) struct ClientSample(Mutex<BTreeMap<ServiceId, Option<IpAddr>>>);
+pub(crate) struct ClientSample(Mutex<BTreeMap<ServiceId, IpAddr>>);
 
 impl ClientSample {
-    pub(crate) fn record(&self, service: ServiceId, address: impl FnOnce() -> Option<IpAddr>) {
+    pub(crate) fn record(&self, service: ServiceId, address: IpAddr) {
         if let Ok(mut sample) = self.0.try_lock() {
-            sample.entry(service).or_insert_with(address);
+            sample.entry(service).or_insert(address);
         }
     }
 
@@ -71,6 +48,6 @@ impl ClientSample {
     pub(crate) fn take(&self) -> impl Iterator<Item = (ServiceId, IpAddr)> + use<> {
         let taken = self.0.try_lock().map(|mut all| std::mem::take(&mut *all));
         let sample = taken.unwrap_or_default().into_iter();
-        sample.filter_map(|(service, address)| Some((service, address?.to_canonical())))
+        sample.map(|(service, address)| (service, address.to_canonical()))
     }
 }

@@ -27,7 +27,7 @@ use crate::limits::sources::SourcePermit;
 use crate::model::clock::now;
 use crate::model::plan::{ServiceIndex, ServicePlan};
 use crate::model::record::ConnectionRecord;
-use crate::model::report::{ConnectFailure, ProxyReport, Rejection, ReportLimiter};
+use crate::model::report::{ConnectFailure, ProxyReport, Rejection, ReportLimiter, SampleLimiter};
 use crate::model::source::{Source, SourceLimits};
 use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
@@ -50,6 +50,8 @@ pub(crate) struct WorkerContext {
     /// Clients that wait for a verdict try again in this loop, because a backend has accepted a
     /// connection.
     pub(crate) retry_waiting: bool,
+    /// Selects the long connections whose end is recorded as a use of their frontend.
+    pub(crate) closed_samples: SampleLimiter,
     plan: WorkerPlan,
     connect_times: BTreeMap<BackendId, ConnectTime>,
     /// Emptied when plan or pools change.
@@ -87,6 +89,7 @@ impl WorkerContext {
             is_accept_queue_due: Cell::new(false),
             has_retrying_clients: false,
             retry_waiting: false,
+            closed_samples: SampleLimiter::default(),
             plan,
             connect_times: BTreeMap::new(),
             target_counters: BTreeMap::new(),

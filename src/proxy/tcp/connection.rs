@@ -473,7 +473,7 @@ impl Connection {
     }
 
     /// Closes both sides and updates the counters.
-    pub(crate) fn close(mut self, end: CloseReason, context: &WorkerContext) {
+    pub(crate) fn close(mut self, end: CloseReason, context: &mut WorkerContext) {
         if let Some(record) = self.record.take() {
             self.log(record, end, context);
         }
@@ -511,12 +511,12 @@ impl Connection {
                 let age = context.now.since(self.accepted_at);
                 counters.count_closed(age);
                 // The accept has recorded a short connection.
-                if age >= Duration::from_secs(1) {
-                    let frontend = || self.client.socket().local_addr().ok();
-                    context
-                        .shared
-                        .frontends
-                        .record(None, chinthe_config::Transport::Tcp, frontend);
+                if age >= Duration::from_secs(1)
+                    && context.closed_samples.is_due(context.now)
+                    && let Ok(frontend) = self.client.socket().local_addr()
+                {
+                    let frontends = &context.shared.frontends;
+                    frontends.record(chinthe_config::Transport::Tcp, frontend);
                 }
                 let ending = self.exchange.ending(relay.end(&self.client, end), age);
                 let backend = relay.endpoint().address;

@@ -112,12 +112,12 @@ impl Sessions {
                         frontend: (target, port).into(),
                         listener: listener.number,
                     };
-                    let frontends = &context.shared.frontends;
-                    frontends.record(Some(listener.number), Transport::Udp, || {
-                        Some(client.frontend)
-                    });
-                    let id = context.service_id(listener.service);
-                    context.shared.clients.record(id, || Some(sender.ip()));
+                    if listener.samples.is_due(context.now) {
+                        let shared = &context.shared;
+                        shared.frontends.record(Transport::Udp, client.frontend);
+                        let id = context.service_id(listener.service);
+                        shared.clients.record(id, sender.ip());
+                    }
                     self.pass_on(
                         listener.service,
                         client,

@@ -14,7 +14,7 @@ use socket2::{Socket, Type};
 
 use super::Worker;
 use crate::model::plan::ServiceIndex;
-use crate::model::report::{ProxyReport, ReportLimiter};
+use crate::model::report::{ProxyReport, ReportLimiter, SampleLimiter};
 use crate::model::source::Source;
 use crate::socket::listener::Listener;
 use crate::socket::token::EventSource;
@@ -62,6 +62,7 @@ impl Worker {
             has_backlog: false,
             tickets: VecDeque::new(),
             full_reports: ReportLimiter::default(),
+            samples: SampleLimiter::default(),
         });
         Ok(())
     }
@@ -275,13 +276,9 @@ impl Worker {
             Ok(client) => {
                 let slot = self.connections.reserve();
                 let client = TcpStream::from(client);
-                let frontends = &self.context.shared.frontends;
-                frontends.record(Some(listener.number), Transport::Tcp, || {
-                    client.local_addr().ok()
-                });
-                let id = self.context.service_id(service);
-                let address = || client.peer_addr().ok().map(|address| address.ip());
-                self.context.shared.clients.record(id, address);
+                if listener.samples.is_due(self.context.now) {
+                    self.record_sample(service, &client);
+                }
                 let connection =
                     Connection::accept(client, has_waited, service, slot, &mut self.context);
                 self.connections.fill(slot, connection);
@@ -310,6 +307,19 @@ impl Worker {
                 tracing::warn!(error = %io::Error::from(error), "a client could not be accepted");
                 self.pause_accepting();
             }
+        }
+    }
+
+    /// Records the two addresses of a client for the trial of a reload.
+    #[cold]
+    fn record_sample(&self, service: ServiceIndex, client: &TcpStream) {
+        let shared = &self.context.shared;
+        if let Ok(frontend) = client.local_addr() {
+            shared.frontends.record(Transport::Tcp, frontend);
+        }
+        if let Ok(source) = client.peer_addr() {
+            let id = self.context.service_id(service);
+            shared.clients.record(id, source.ip());
         }
     }
 

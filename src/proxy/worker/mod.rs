@@ -419,7 +419,7 @@ impl Worker {
             Outcome::Close(end) => {
                 self.timers.remove(slot);
                 if let Some(connection) = self.connections.remove(slot) {
-                    connection.close(end, &self.context);
+                    connection.close(end, &mut self.context);
                 }
             }
         }
