@@ -4,7 +4,7 @@
 //! it. The first large reads of a transfer would make it several megabytes large, and with a slow
 //! target it would stay full. The send buffer would add another megabyte. So the proxy stops that
 //! autotuning at the start of a transfer, and doubles both buffers whenever they limit the speed. A
-//! fast transfer soon returns to the kernel's autotuning.
+//! fast transfer soon returns to the kernel's autotuning, unless its source is on the local network.
 
 use std::net::TcpStream;
 use std::os::fd::AsRawFd;
@@ -32,6 +32,10 @@ const _: () = assert!(UNLIMITED_START << (STEPS + 1) == PIPE_SIZE);
 /// only after a new record of bytes per round trip, which needs a larger buffer than before.
 const FINAL_BUFFER: usize = 4096 * KIB;
 
+/// A source with a shorter round trip keeps the last limit, which then allows 2 GB/s. Its transfer may
+/// become slow later, as that of a video player does, and the kernel shrinks no buffer.
+const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(500);
+
 /// The limit doubles when the target has taken this multiple of it without a pause.
 const RUN_FACTOR: usize = 4;
 
@@ -46,7 +50,7 @@ const RECEIVE_BUFFER_LOCK: usize = 2;
 /// How far the source of one direction may be ahead of its target.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReadAhead {
-    /// 0 before the limit applies, 1 to [`STEPS`] while it does, and more afterwards.
+    /// 0 before the limit applies, 1 to [`STEPS`] while it grows, and more afterwards.
     step: u8,
     /// The KiB that were read since the last step or pause.
     run: u16,
@@ -76,7 +80,7 @@ impl ReadAhead {
         if self.is_step_due(!source.readable) {
             self.step += 1;
             self.run = 0;
-            self.apply(source.socket(), target.socket());
+            self.apply(source, target.socket());
         }
     }
 
@@ -100,7 +104,11 @@ impl ReadAhead {
     }
 
     #[cold]
-    fn apply(self, source: &TcpStream, target: &TcpStream) {
+    fn apply(self, source: &Side, target: &TcpStream) {
+        if self.step > STEPS && source.shortest_round_trip() < LOCAL_ROUND_TRIP {
+            return;
+        }
+        let source = source.socket();
         if self.step > STEPS {
             grow_receive_buffer(source, FINAL_BUFFER);
             // 0 restores the host's setting.

@@ -145,8 +145,15 @@ impl Side {
     /// The bytes that have arrived from the peer, and those that it has acknowledged. The kernel
     /// counts them anyway, so a connection needs no memory for them.
     pub(crate) fn transferred(&self) -> Bytes {
-        let [.., sent, received] = tcp_info(&self.socket);
+        let [.., sent, received, _, _] = tcp_info(&self.socket);
         Bytes { received, sent }
+    }
+
+    /// The shortest round trip to the peer that the kernel has measured (`tcpi_min_rtt`).
+    pub(crate) fn shortest_round_trip(&self) -> Duration {
+        let [.., last] = tcp_info(&self.socket);
+        let [.., a, b, c, d] = last.to_ne_bytes();
+        Duration::from_micros(u32::from_ne_bytes([a, b, c, d]).into())
     }
 
     /// After `time` without data, TCP asks the peer whether it is still there. After twice this
@@ -436,11 +443,11 @@ pub(crate) const PIPE_SIZE: usize = 1024 * 1024;
 /// Pipes per worker. Without a free pipe, data is copied.
 pub(crate) const MAX_PIPES: usize = 64;
 
-/// The beginning of `struct tcp_info` in linux/tcp.h. It ends with `tcpi_bytes_acked` and
-/// `tcpi_bytes_received`.
+/// The beginning of `struct tcp_info` in linux/tcp.h. Its last four words are `tcpi_bytes_acked`,
+/// `tcpi_bytes_received`, two counts of segments, and `tcpi_notsent_bytes` with `tcpi_min_rtt`.
 #[allow(unsafe_code)]
-pub(crate) fn tcp_info(socket: &impl AsRawFd) -> [u64; 17] {
-    let mut info = [0_u64; 17];
+pub(crate) fn tcp_info(socket: &impl AsRawFd) -> [u64; 19] {
+    let mut info = [0_u64; 19];
     let mut length = size_of_val(&info) as libc::socklen_t;
     let socket = socket.as_raw_fd();
     let buffer = info.as_mut_ptr().cast();

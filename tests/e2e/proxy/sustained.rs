@@ -24,6 +24,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(without_timestamps_all_ports_serve_once_and_then_the_status_names_the_shortage).long(),
     test_fn!(a_firewall_that_drops_reused_ports_fails_no_client_and_pauses_the_reuse).heavy(),
     test_fn!(slow_downloads_and_uploads_keep_little_memory_in_the_kernel),
+    test_fn!(transfers_on_a_local_network_that_were_fast_at_first_keep_little_memory).long(),
 ];
 
 /// The node's services, whose backend is web1 by IPv4 and by IPv6.
@@ -182,30 +183,56 @@ fn a_firewall_that_drops_reused_ports_fails_no_client_and_pauses_the_reuse(
 }
 
 fn slow_downloads_and_uploads_keep_little_memory_in_the_kernel(sandbox: Sandbox) -> Outcome {
-    const EACH: usize = 5;
-    const MOST_BYTES: usize = 500_000;
+    let queues = queues_of_stopped_transfers(sandbox, 0)?;
+    let mean = queues.iter().sum::<usize>() / (2 * EACH);
+    assert!(mean < 500_000, "{queues:?}");
+    Ok(())
+}
+
+/// A video player reads in this way.
+fn transfers_on_a_local_network_that_were_fast_at_first_keep_little_memory(
+    sandbox: Sandbox,
+) -> Outcome {
+    let queues = queues_of_stopped_transfers(sandbox, 50_000_000)?;
+    assert!(queues.iter().all(|bytes| *bytes < 2_500_000), "{queues:?}");
+    Ok(())
+}
+
+/// The number of downloads, and that of uploads.
+const EACH: usize = 5;
+
+/// The bytes in each queue of the node's sockets, after the receiver of each transfer has read
+/// `fast_bytes` and stopped.
+fn queues_of_stopped_transfers(
+    sandbox: Sandbox,
+    fast_bytes: u64,
+) -> Result<Vec<usize>, Box<dyn Error>> {
     let lab = start(sandbox, 50_000..=50_099)?;
-    // The first byte selects the direction. The receiver reads nothing more.
+    // The first byte selects the direction.
+    let receive = move |stream: &TcpStream| io::copy(&mut stream.take(fast_bytes), &mut io::sink());
     let send_endlessly = |mut stream: &TcpStream| io::copy(&mut io::repeat(0), &mut stream);
     let listener = listen_on(lab.machine("web1")?, (Ipv6Addr::UNSPECIFIED, BACKEND_PORT))?;
-    let (keep, _uploads) = mpsc::channel();
+    let (keep, stopped_uploads) = mpsc::channel();
     serve_each(listener, move |mut stream| {
         let mut direction = [0];
         stream.read_exact(&mut direction)?;
         if direction == *b"d" {
             send_endlessly(&stream)?;
         }
+        receive(&stream)?;
         keep.send(stream).map_err(io::Error::other)
     });
     let address = service_address(&lab, OVER_IPV4)?;
     let client = lab.machine("client")?.namespace();
-    let mut downloads = Vec::new();
+    let mut stopped = Vec::new();
     for _ in 0..EACH {
         let mut download = client.within(|| TcpStream::connect(address))?;
         download.write_all(b"d")?;
-        downloads.push(download);
+        receive(&download)?;
+        stopped.push(download);
         let upload = client.within(|| TcpStream::connect(address))?;
         thread::spawn(move || send_endlessly(&upload));
+        stopped.push(stopped_uploads.recv_timeout(WAIT_TIMEOUT)?);
     }
     let ha1 = lab.machine("ha1")?;
     let (mut before, mut queues) = (Vec::new(), Vec::new());
@@ -218,7 +245,5 @@ fn slow_downloads_and_uploads_keep_little_memory_in_the_kernel(sandbox: Sandbox)
         // Each transfer has a receive queue and a send queue that are full.
         queues == before && queues.iter().filter(|bytes| **bytes > 0).count() == 4 * EACH
     })?;
-    let mean = queues.iter().sum::<usize>() / (2 * EACH);
-    assert!(mean < MOST_BYTES, "{queues:?}");
-    Ok(())
+    Ok(queues)
 }
