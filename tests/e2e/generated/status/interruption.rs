@@ -28,7 +28,9 @@ pub(super) fn check(
     match interruption {
         Interruption::Pause | Interruption::PauseWithinDeadInterval => node.pause(DURATION)?,
         Interruption::AddressLoss | Interruption::AddressFlush => {
+            // With one address left, the node would hand a VIP of both IP versions over as planned.
             machine.remove_address(machine.address())?;
+            machine.remove_address(machine.ipv6())?;
             if interruption == Interruption::AddressFlush {
                 for address in cluster.plan.vip_addresses() {
                     machine.remove_address(address)?;
@@ -36,6 +38,7 @@ pub(super) fn check(
             }
             let_pass(DURATION);
             machine.add_address(machine.address(), 24)?;
+            machine.add_address(machine.ipv6(), 64)?;
         }
     }
     let_pass(OBSERVATION_TIME);

@@ -103,7 +103,7 @@ pub(super) enum Interruption {
     Pause,
     /// The same, and the VIPs have a `dead_interval` that is longer than the pause.
     PauseWithinDeadInterval,
-    /// The node's own IPv4 address is away, as while a DHCP client restarts.
+    /// The node's own addresses are away, as while a DHCP client restarts.
     AddressLoss,
     /// A restart of the network service removes the VIPs, too.
     AddressFlush,
