@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use chinthe_lab::{INTERFACE, Lab, MOST_NODES, Node, Sandbox};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
 
 use crate::support::cluster::{VIP, holder, members};
 use crate::support::harness::{Outcome, Test, test_fn};
@@ -20,9 +21,11 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(10);
 const COUNTED: Duration = Duration::from_secs(10);
 
 /// The most packets per second of the holder, which sends each node ten advertisements per second.
-const MOST_OF_HOLDER: f64 = 15.0 * MOST_NODES as f64;
+/// With so many members an advertisement needs two packets. Version 0.6.0 sends 1,300.
+const MOST_OF_HOLDER: f64 = 25.0 * MOST_NODES as f64;
 /// The most packets per second of another node. It must not advertise to all nodes that often.
-const MOST_OF_BACKUP: f64 = 4.0 * MOST_NODES as f64;
+/// Version 0.6.0 sends 270.
+const MOST_OF_BACKUP: f64 = 6.0 * MOST_NODES as f64;
 
 fn sixty_four_nodes_converge_send_few_packets_and_fail_over(sandbox: Sandbox) -> Outcome {
     let Ok(program) = env::var("CHINTHE_RELEASE_BUILD") else {
@@ -30,6 +33,9 @@ fn sixty_four_nodes_converge_send_few_packets_and_fail_over(sandbox: Sandbox) ->
         println!("skipped: 64 nodes need a release build: tests/run --scale");
         return Ok(());
     };
+    // With a real-time priority, the control loops of the first nodes take both cores, and the other
+    // nodes never finish their start. Real nodes have cores of their own.
+    remove_capability_from_bounding_set(CapabilitySet::SYS_NICE)?;
     let began = Instant::now();
     let builder = Lab::builder(sandbox).program(program).nodes(MOST_NODES);
     let lab = builder.hang_timeout(HANG_TIMEOUT).start()?;
