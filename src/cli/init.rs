@@ -205,8 +205,8 @@ fn listeners(arguments: &InitArguments) -> Result<Vec<SocketAddr>, Failure> {
 fn service_lines(name: &str, listeners: &[SocketAddr], backends: &[String]) -> Vec<String> {
     let listen: Vec<_> = listeners.iter().map(ToString::to_string).collect();
     let mut lines = vec![
-        "# A node that reaches a healthy backend gets 2 more.".into(),
-        format!("track = [{{ service = {name:?}, weight = 2 }}]"),
+        "# A node gets 20 more while it reaches all healthy backends, and a part of that for some of them.".into(),
+        format!("track = [{{ service = {name:?}, weight = 20 }}]"),
         format!("\n[[service]]\nname = {name:?}\nlisten = {listen:?}"),
     ];
     let port = listeners[0].port();

@@ -401,7 +401,7 @@ settings! {
     VIP_TRACK: Tables = "vip.track", Kind::Rows, Optional("[{ service = \"myweb\", weight = 2 }, { check = \"chk_disk\", weight = -10 }]"), Reload,
         "Services and checks that change the priority.";
     VIP_TRACK_SERVICE: Option<String> = "vip.track.service", Kind::Name, Optional("\"myweb\""), Reload,
-        "A `[[service]]`. It is healthy while it listens and at least one backend is up.";
+        "A `[[service]]`. It is healthy while it listens and at least one backend is up. Its weight counts by the part of its backends that the node reaches, compared with the other nodes.";
     VIP_TRACK_CHECK: Option<String> = "vip.track.check", Kind::Name, Commented("\"chk_disk\""), Reload,
         "Instead of `service`: a `[[check]]`. It is healthy while it succeeds.";
     VIP_TRACK_WEIGHT: i16 = "vip.track.weight", Kind::Integer(-254, 254), Default("0"), Reload,

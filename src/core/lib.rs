@@ -77,6 +77,6 @@ pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};
 pub use self::services::{
     Backend, CheckResult, Endpoint, EndpointId, EndpointState, Health, Pool, PoolTarget, Pools,
-    Service,
+    Reach, Service,
 };
 pub use self::vip::VipInstance;

@@ -34,6 +34,8 @@ const DRAINED_BACKENDS: u16 = 4;
 const UNSTEADY_SERVICES: u16 = 10;
 const NEWEST_GENERATION: u16 = 11;
 const FILE_GENERATIONS: u16 = 12;
+const STEADY_BACKENDS: u16 = 16;
+const LOST_BACKENDS: u16 = 17;
 
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
@@ -61,6 +63,8 @@ pub fn encode(message: &Message) -> Vec<u8> {
         unsteady_services,
         newest_generation,
         file_generations,
+        steady_backends,
+        lost_backends,
     } = &advertisement.extension;
     add_extension(&mut bytes, LISTENERS, listeners);
     add_extension(&mut bytes, OTHER_ADDRESS, other_address);
@@ -69,6 +73,8 @@ pub fn encode(message: &Message) -> Vec<u8> {
     add_extension(&mut bytes, UNSTEADY_SERVICES, unsteady_services);
     add_extension(&mut bytes, NEWEST_GENERATION, newest_generation);
     add_extension(&mut bytes, FILE_GENERATIONS, file_generations);
+    add_extension(&mut bytes, STEADY_BACKENDS, steady_backends);
+    add_extension(&mut bytes, LOST_BACKENDS, lost_backends);
     bytes
 }
 
@@ -99,6 +105,8 @@ fn read_extensions(mut bytes: &[u8]) -> Result<Extension, Reject> {
             UNSTEADY_SERVICES => extension.unsteady_services = read(value),
             NEWEST_GENERATION => extension.newest_generation = read(value),
             FILE_GENERATIONS => extension.file_generations = read(value),
+            STEADY_BACKENDS => extension.steady_backends = read(value),
+            LOST_BACKENDS => extension.lost_backends = read(value),
             _unknown => {}
         }
         bytes = rest;
@@ -553,6 +561,9 @@ mod tests {
         let mut advertisement = advertisement();
         advertisement.extension.unsteady_services = vec![IndicatorId(70_000)];
         advertisement.extension.newest_generation = 3;
+        let service = chinthe_core::ServiceId(u64::MAX);
+        advertisement.extension.steady_backends.insert(service, 0);
+        advertisement.extension.lost_backends.insert(service, 999);
         advertisement.extension.file_generations = vec![chinthe_core::FileGeneration {
             file: [7; 8],
             generation: 3,

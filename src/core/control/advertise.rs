@@ -242,6 +242,8 @@ impl Advertiser {
                 newest_generation: node.files.newest_generation(),
                 file_generations: node.files.to_advertise(&node.members, now),
                 unsteady_services: node.results.unsteady_services(),
+                steady_backends: node.services.steady_backends(node.peers(now)),
+                lost_backends: node.services.lost_backends(),
                 only_multicast_from: node.members.only_multicast(now).map(|(id, _)| id).collect(),
             },
         }

@@ -42,7 +42,7 @@ use crate::model::{
 use crate::node::{Context, NodeState, Streak};
 use crate::paths;
 use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
-use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Service};
+use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};
 use crate::vip::VipInstance;
 
 /// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
@@ -1004,6 +1004,29 @@ impl Core {
         let track = &self.vip(vip)?.settings().track;
         let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
         Some(policy::contribution(tracked, *weight, &self.node.services))
+    }
+
+    /// The part of a service's backends that this node or a member reaches.
+    pub fn reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
+        if node == self.node.settings.me {
+            return service.reach();
+        }
+        service.reach_of(node, self.node.peers(now))
+    }
+
+    /// The running nodes that have [lost](Backend::is_lost) the backend at a position in its service.
+    /// This node can be one of them.
+    pub fn lost_on(&self, service: &Service, position: usize, now: Time) -> Vec<MemberId> {
+        let peers = self.node.peers(now);
+        let running = self.members().alive_or_suspect(now).map(|(id, _)| id);
+        let mut nodes: Vec<_> = running
+            .filter(|id| peers.has_lost(*id, service, position))
+            .collect();
+        let own = service.backends().get(position);
+        if own.is_some_and(Backend::is_lost) {
+            nodes.push(self.node.settings.me);
+        }
+        nodes
     }
 
     /// The order of the running nodes, to find out which of them each VIP can do without, and where

@@ -46,6 +46,11 @@ impl Views {
         self.verdicts.values().filter(|v| **v == verdict).count()
     }
 
+    /// Whether the backend is up for one member and down for another.
+    pub(crate) fn is_disputed(&self) -> bool {
+        self.count(Verdict::Down) > 0 && self.count(Verdict::Up) > 0
+    }
+
     /// The verdict of the majority of the members that know the backend's health. A tie is up: a
     /// member that reaches the backend proves that it works, while the others may have lost their
     /// own network.

@@ -9,7 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Cause, IndicatorId, IndicatorReport, MemberId, PortId, Reason, Verdict, VipId, VipState, Voters,
+    Cause, IndicatorId, IndicatorReport, MemberId, PortId, Reason, ServiceId, Verdict, VipId,
+    VipState, Voters,
 };
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
@@ -160,6 +161,34 @@ pub struct Extension {
     /// The generations that the sender knows. Empty while all running nodes have its file and its
     /// `newest_generation`.
     pub file_generations: Vec<FileGeneration>,
+    /// The backends that are down on another node, while no check of them has failed or been late on the
+    /// sender for five minutes, or since a start at least 15 s ago.
+    pub steady_backends: BackendSet,
+    /// The backends that the sender has [lost](crate::Backend::is_lost).
+    pub lost_backends: BackendSet,
+}
+
+/// Some backends of a configuration file. Each service has one bit for each backend, in the file's
+/// order and beginning with the lowest bit. So thousands of backends fit into an advertisement.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct BackendSet(BTreeMap<ServiceId, Vec<u8>>);
+
+impl BackendSet {
+    /// Adds the backend at a position in its service, counted from 0.
+    pub fn insert(&mut self, service: ServiceId, position: usize) {
+        let bytes = self.0.entry(service).or_default();
+        bytes.resize(bytes.len().max(position / 8 + 1), 0);
+        bytes[position / 8] |= 1 << (position % 8);
+    }
+
+    /// Whether the set has the backend at a position in its service, counted from 0.
+    pub fn contains(&self, service: ServiceId, position: usize) -> bool {
+        let byte = self
+            .0
+            .get(&service)
+            .and_then(|bytes| bytes.get(position / 8));
+        byte.is_some_and(|byte| byte & (1 << (position % 8)) != 0)
+    }
 }
 
 /// The age of a configuration file.

@@ -37,7 +37,7 @@ pub enum Reason {
     /// The node has only just got the VIP's network back, or may be losing it.
     Recovering,
     /// The node's verdict on a backend differs from the holder's, and it has run too few health
-    /// checks to confirm it.
+    /// checks to confirm it, or to count the backend as lost.
     BackendsUnconfirmed,
     /// Something that the VIP tracks has no result on the node yet.
     TrackUnchecked,

@@ -23,7 +23,7 @@ use crate::model::{
     AdminState, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time, VipSettings,
 };
 use crate::paths::Paths;
-use crate::services::{Service, Services};
+use crate::services::{Peers, Service, Services};
 
 /// The longest time that a stopping node waits for connections to end.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
@@ -177,7 +177,7 @@ impl NodeState {
         has_changed
     }
 
-    /// Continues slow starts, and updates the readiness.
+    /// Continues slow starts, and updates the lost backends and the readiness.
     pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
         let Self {
             members,
@@ -186,6 +186,8 @@ impl NodeState {
             ..
         } = self;
         services.update(now, effects);
+        let file = self.settings.config;
+        services.update_losses(Peers { members, file, now }, effects);
         transfers.update(members, now);
         let facts = ReadinessFacts {
             listening: services.are_listening(),
@@ -285,6 +287,14 @@ impl NodeState {
     pub(crate) fn configured_services(&self) -> impl Iterator<Item = (&ServiceSettings, &Service)> {
         let all = self.settings.services.iter();
         all.filter_map(|settings| Some((settings, self.services.get(settings.id)?)))
+    }
+
+    pub(crate) fn peers(&self, now: Time) -> Peers<'_> {
+        Peers {
+            members: &self.members,
+            file: self.settings.config,
+            now,
+        }
     }
 
     pub(crate) fn context(&self, now: Time) -> Context<'_> {

@@ -156,7 +156,8 @@ impl Comparison {
             }
 
             let own_points = contribution(tracked, weight, services);
-            let their_points = weight.apply(theirs);
+            // Lost backends need no proof, so they cost the same on both sides of this comparison.
+            let their_points = weight.apply_in_part(theirs, services.reach(tracked));
             if own_points >= their_points {
                 continue;
             }

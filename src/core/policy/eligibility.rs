@@ -166,7 +166,29 @@ impl Candidate {
             // the primary is.
             return Some(Reason::BackendsUnconfirmed);
         }
+        if self.may_lose_lead(holder, context) {
+            // A node that has lost backends starts with its whole priority after a restart. It would
+            // get the VIP back, and give it away again 15 s later.
+            return Some(Reason::BackendsUnconfirmed);
+        }
         None
+    }
+
+    /// Whether this node's priority may fall to that of the holder in a few seconds, because a backend is
+    /// down only here.
+    fn may_lose_lead(&self, holder: Advertising<'_>, context: &Context<'_>) -> bool {
+        let services = &context.node.services;
+        let mut points_at_stake = 0;
+        for &(tracked, weight) in &self.settings.track {
+            if let Tracked::Service(id) = tracked
+                && services.get(id).is_some_and(Service::has_pending_loss)
+                && weight.counts_in_part(services.result(tracked))
+            {
+                points_at_stake += i32::from(weight.weight).abs();
+            }
+        }
+        points_at_stake > 0
+            && self.priority_with(-points_at_stake, context) <= holder.vip.effective_priority
     }
 
     /// Whether a path check is still missing that could show a closed port of this backup.

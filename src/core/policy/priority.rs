@@ -4,9 +4,11 @@
 //! The rules are keepalived's: `effective priority = clamp(base + contributions, 1, 254)`. The sum
 //! itself isn't clamped: a node with base 100 and two failed weights of -80 has priority 1, and
 //! priority 20 when one of them recovers.
+//!
+//! Unlike there, a tracked service counts by the part of its backends that the node reaches.
 
 use crate::model::{ADDRESS_OWNER, Tracked, Weight};
-use crate::services::{CheckResult, Services};
+use crate::services::{CheckResult, Reach, Services};
 
 /// This node's effective priority for a VIP, and whether what it tracks lets it hold the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +44,7 @@ pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services
     if services.awaits_first_result(tracked) {
         Contribution::Points(0)
     } else {
-        weight.apply(services.result(tracked))
+        weight.apply_in_part(services.result(tracked), services.reach(tracked))
     }
 }
 
@@ -98,6 +100,23 @@ impl Weight {
             || self.contribution(result.verdict.is_up()),
             |number| self.multiplied_by(number),
         )
+    }
+
+    /// The contribution of a tracked service with this result, on a node with this reach. Each lost
+    /// backend costs its part of the weight, rounded in the node's favour.
+    pub fn apply_in_part(self, result: CheckResult, reach: Reach) -> Contribution {
+        let whole = self.apply(result);
+        if reach.lost == 0 || !self.counts_in_part(result) {
+            return whole;
+        }
+        let cost = u32::from(self.weight.unsigned_abs()) * reach.lost / reach.total;
+        Contribution::Points(whole.points().saturating_sub_unsigned(cost))
+    }
+
+    /// Whether lost backends change the points of a service that is tracked with this weight, and has
+    /// this result. A service without a usable backend has already cost the whole weight.
+    pub fn counts_in_part(self, result: CheckResult) -> bool {
+        self.weight != 0 && !self.reverse && !self.is_failure(result)
     }
 
     /// The contribution of a tracked file that contains `number`: the number times the weight, as
@@ -164,6 +183,29 @@ mod tests {
                 pending,
                 "{weight} {reverse} pending"
             );
+        }
+    }
+
+    #[test]
+    fn a_service_counts_by_the_part_of_its_backends_that_the_node_reaches() {
+        use Contribution::Points;
+        for (weight, reverse, is_healthy, lost, total, expected) in [
+            (20, false, true, 0, 0, Points(20)),
+            (20, false, true, 3, 4, Points(5)),
+            (-20, false, true, 3, 4, Points(-15)),
+            (20, false, true, 1, 3, Points(14)),
+            (-20, false, true, 1, 3, Points(-6)),
+            (20, false, true, 1, 1, Points(0)),
+            (-20, false, true, 1, 1, Points(-20)),
+            (20, false, false, 3, 4, Points(0)),
+            (-20, false, false, 3, 4, Points(-20)),
+            (0, false, true, 1, 1, Points(0)),
+            (20, true, true, 3, 4, Points(-20)),
+            (20, true, false, 3, 4, Points(0)),
+        ] {
+            let weight = Weight { weight, reverse };
+            let found = weight.apply_in_part(Some(is_healthy).into(), Reach { total, lost });
+            assert_eq!(found, expected, "{weight:?} {is_healthy} {lost} {total}");
         }
     }
 

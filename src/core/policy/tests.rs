@@ -16,6 +16,9 @@ const PEER: MemberId = MemberId(2);
 const VIP: VipId = VipId(1);
 const WEB: ServiceId = ServiceId(1);
 const BACKEND: BackendId = BackendId(1);
+/// The service has these further backends in the rows about lost backends.
+const SECOND: BackendId = BackendId(2);
+const THIRD: BackendId = BackendId(3);
 const CHECK: CheckId = CheckId(1);
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 69)), 80);
 const HOLD: Holder = Holder {
@@ -217,6 +220,10 @@ impl Pair {
     }
 
     fn check_backend(&mut self, passes: bool) {
+        self.check(BACKEND, passes);
+    }
+
+    fn check(&mut self, backend: BackendId, passes: bool) {
         let run = CheckRun {
             address: Some(ADDRESS),
             failure: (!passes).then_some(&CheckFailure::Refused),
@@ -224,7 +231,7 @@ impl Pair {
             is_extra: false,
         };
         let services = &mut self.node.services;
-        services.record_health_check(BACKEND, &run, &mut Effects::default());
+        services.record_health_check(backend, &run, &mut Effects::default());
     }
 
     fn run_check(&mut self, passes: bool) {
@@ -244,6 +251,49 @@ impl Pair {
     fn lose_backend(&mut self) {
         self.check_backend(false);
         self.peer_reports(SERVICE, Verdict::Up);
+    }
+
+    /// The VIP tracks the service with weight 20 instead of the check. It has three backends, which
+    /// both nodes reach.
+    fn track_service(&mut self, change: fn(&mut ServiceSettings)) {
+        let mut settings = settings();
+        let service = &mut settings.services[0];
+        for id in [SECOND, THIRD] {
+            let first = service.backends[0].clone();
+            service.backends.push(BackendSettings { id, ..first });
+        }
+        change(service);
+        self.node.reload(settings, self.now);
+        self.configure(|vip| vip.track[0].0 = Tracked::Service(WEB));
+        for backend in [BACKEND, SECOND, THIRD] {
+            self.check(backend, true);
+        }
+        self.peer_sees([Verdict::Up; 3]);
+    }
+
+    /// The peer has these verdicts on the backends, and is steady for those that are up.
+    fn peer_sees(&mut self, verdicts: [Verdict; 3]) {
+        let services = &mut self.node.services;
+        services.record_views(PEER, WEB, &verdicts, &mut Effects::default());
+        let mut steady = BackendSet::default();
+        for position in (0..3).filter(|position| verdicts[*position] == Verdict::Up) {
+            steady.insert(WEB, position);
+        }
+        self.peer.extension.steady_backends = steady;
+    }
+
+    /// Two checks of a backend fail on this node, with this distance.
+    fn fail_for(&mut self, backend: BackendId, milliseconds: u32) {
+        self.check(backend, false);
+        self.wait(milliseconds);
+        self.check(backend, false);
+        self.wait(100);
+    }
+
+    /// This node loses one of the three backends of a tracked service.
+    fn lose(&mut self, backend: BackendId, change: fn(&mut ServiceSettings)) {
+        self.track_service(change);
+        self.fail_for(backend, 15_000);
     }
 
     fn fail_check(&mut self) {
@@ -363,6 +413,109 @@ fn a_candidate_counts_its_faults_and_weights() {
             pair.backup().fitness.base_priority = 255;
             pair.order_move(ME);
         }, (0, 254)),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_lost_backend_costs_its_part_of_the_weight() {
+    use Verdict::{Down, Unknown, Up};
+    fn lose_first(pair: &mut Pair) {
+        pair.lose(BACKEND, |_| ());
+    }
+    fn two_backups(service: &mut ServiceSettings) {
+        service.backends[1].is_backup = true;
+        service.backends[2].is_backup = true;
+    }
+    fn drain_first(pair: &mut Pair) {
+        let target = OverrideTarget::Everywhere { backend: "first".into() };
+        let stamp = Stamp { milliseconds: 1, writer: ME };
+        let entry = Override { value: OverrideValue::State(AdminState::Drain), stamp, expires_unix_ms: None, expires_at: None };
+        pair.node.overrides.apply(target, entry).unwrap();
+        pair.node.services.apply_overrides(&pair.node.overrides, pair.now, &mut Effects::default());
+    }
+    assert_rows(|pair| pair.own.priority(), &[
+        ("one of three is lost", lose_first, 114),
+        ("not before 15 s", |pair| { pair.track_service(|_| ()); pair.fail_for(BACKEND, 14_900); pair.wait(5000); }, 120),
+        ("not before fall checks", |pair| {
+            pair.track_service(|service| (service.backends[0].rise, service.backends[0].fall) = (2, 3));
+            pair.fail_for(BACKEND, 100);
+            pair.check(BACKEND, false);
+            pair.check(BACKEND, true);
+            pair.fail_for(BACKEND, 15_000);
+        }, 120),
+        ("all checks have to fail", |pair| {
+            pair.track_service(|service| service.backends[0].rise = 2);
+            pair.fail_for(BACKEND, 10_000);
+            pair.check(BACKEND, true);
+            pair.fail_for(BACKEND, 10_000);
+        }, 120),
+        ("the other node is unsteady", |pair| {
+            pair.track_service(|_| ());
+            pair.peer.extension.steady_backends = BackendSet::default();
+            pair.fail_for(BACKEND, 15_000);
+        }, 120),
+        ("it becomes so later", |pair| { lose_first(pair); pair.peer.extension.steady_backends = BackendSet::default(); }, 114),
+        ("it has another file", |pair| { pair.give_peer_other_file(&[]); lose_first(pair); }, 120),
+        ("its views are missing after a reload", |pair| { lose_first(pair); pair.peer_sees([Unknown; 3]); }, 114),
+        ("the backend is up again", |pair| { lose_first(pair); pair.check(BACKEND, true); }, 120),
+        ("it is down for the other node, too", |pair| { lose_first(pair); pair.peer_sees([Down, Up, Up]); }, 120),
+        ("it has no check", |pair| pair.lose(BACKEND, |service| service.backends[0].has_no_check = true), 120),
+        ("only this node tests its UDP port", |pair| pair.lose(BACKEND, |service| (service.is_udp, service.backends[0].has_indirect_check) = (true, true)), 120),
+        ("another one is down everywhere", |pair| { lose_first(pair); pair.check(THIRD, false); pair.peer_sees([Up, Up, Down]); }, 110),
+        ("the lost one is drained", |pair| { pair.lose(BACKEND, |service| service.backends[0].name = "first".into()); drain_first(pair); }, 120),
+        ("it has the weight 0", |pair| pair.lose(BACKEND, |service| service.backends[0].weight = 0), 120),
+        ("it is an unneeded backup", |pair| pair.lose(SECOND, two_backups), 120),
+        ("only this node uses a backup", |pair| pair.lose(BACKEND, two_backups), 100),
+        ("all use a backup, and this node has lost the first", |pair| {
+            pair.lose(SECOND, two_backups);
+            pair.check(BACKEND, false);
+            pair.peer_sees([Down, Up, Up]);
+        }, 100),
+        ("balance = first, and the first is lost", |pair| pair.lose(BACKEND, |service| service.balance = Balance::First), 100),
+        ("or the second", |pair| pair.lose(SECOND, |service| service.balance = Balance::First), 120),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_node_advertises_that_it_is_steady_for_a_backend_that_is_down_elsewhere() {
+    use Verdict::{Down, Up};
+    fn differ(pair: &mut Pair) {
+        pair.track_service(|_| ());
+        pair.peer_sees([Up, Down, Up]);
+    }
+    fn fail_once(pair: &mut Pair) {
+        differ(pair);
+        pair.check(SECOND, false);
+        pair.check(SECOND, true);
+    }
+    let read = |pair: &Pair| {
+        let steady = pair.node.services.steady_backends(pair.node.peers(pair.now));
+        Vec::from_iter((0..3).filter(|position| steady.contains(WEB, *position)))
+    };
+    assert_rows(read, &[
+        ("the nodes agree", |pair| { pair.track_service(|_| ()); pair.wait(15_000); }, vec![]),
+        ("they differ", |pair| { differ(pair); pair.wait(15_000); }, vec![1]),
+        ("its checks began less than 15 s ago", |pair| { differ(pair); pair.wait(14_000); }, vec![]),
+        ("a check has failed", |pair| { fail_once(pair); pair.wait(299_000); }, vec![]),
+        ("five minutes ago", |pair| { fail_once(pair); pair.wait(300_000); }, vec![1]),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_backup_gets_no_return_while_a_loss_may_still_cost_it_its_lead() {
+    fn fail_on_backup(pair: &mut Pair, milliseconds: u32) {
+        pair.track_service(|_| ());
+        pair.become_backup();
+        pair.fail_for(BACKEND, milliseconds);
+    }
+    assert_rows(|pair| pair.own.fitness.not_ready, &[
+        ("a backend is down only here", |pair| fail_on_backup(pair, 14_000), Some(Reason::BackendsUnconfirmed)),
+        ("for 15 s", |pair| fail_on_backup(pair, 15_000), None),
+        ("the lead exceeds the weight", |pair| { pair.backup().effective_priority = 99; fail_on_backup(pair, 14_000); }, None),
+        ("it is down everywhere", |pair| { fail_on_backup(pair, 14_000); pair.peer_sees([Verdict::Down, Verdict::Up, Verdict::Up]); }, None),
     ]);
 }
 
@@ -585,6 +738,10 @@ fn a_working_holder_returns_the_vip_slowly() {
         promote(pair);
         pair.backup().fitness.preempt_delay = Duration::from_secs(20);
     }
+    fn lose_backend(pair: &mut Pair) {
+        pair.backup().effective_priority = 119;
+        pair.lose(BACKEND, |_| ());
+    }
     fn lose_four_times(pair: &mut Pair) {
         promote(pair);
         for _ in 0..4 {
@@ -604,6 +761,13 @@ fn a_working_holder_returns_the_vip_slowly() {
         ("after 10 s a move is a return", |pair| { delay(pair); pair.order_move(PEER); pair.wait(10_000); }, Err(Some(Reason::PreemptDelay))),
         ("the back-off", lose_four_times, Err(Some(Reason::BackOff))),
         ("a drain ends its count", |pair| { lose_four_times(pair); pair.backup().ineligibility = Some(Cause::Drain); pair.wait(100); pair.backup().ineligibility = None; }, Ok(Cause::Priority)),
+        ("the holder has lost a backend", lose_backend, Ok(Cause::Priority)),
+        ("that waits for preempt_delay", |pair| { pair.backup().fitness.preempt_delay = Duration::from_secs(20); lose_backend(pair); }, Err(Some(Reason::PreemptDelay))),
+        ("and for no proof while both have a fault", |pair| {
+            pair.own.reaches_gateway = Some(false);
+            pair.peer_reports(GATEWAY, Verdict::Down);
+            lose_backend(pair);
+        }, Ok(Cause::Priority)),
         ("a mark", |pair| { promote(pair); pair.mark_peer(); }, Err(None)),
         ("a newer file", |pair| { promote(pair); pair.give_peer_other_file(&[0, 1]); }, Ok(Cause::Priority)),
         ("a newer file gives no advantage", |pair| pair.give_peer_other_file(&[0, 1]), Err(None)),

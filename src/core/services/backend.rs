@@ -2,6 +2,7 @@
 //! up if one of them is.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -28,6 +29,8 @@ pub struct Backend {
     /// The verdicts of all members, including this node's.
     #[serde(skip)]
     pub(super) views: Views,
+    /// See [`Self::is_lost`].
+    pub(super) is_lost: bool,
     /// The state and the weight that operators have set.
     admin: AdminState,
     weight: Option<u16>,
@@ -273,6 +276,27 @@ impl Backend {
     pub(crate) fn is_steady(&self, now: Time) -> bool {
         let mut reached = self.endpoints.iter().filter(|one| one.is_reached());
         self.is_reached() && reached.all(|endpoint| endpoint.steadiness.is_steady(now))
+    }
+
+    /// Whether this node has *lost* the backend: its checks have failed here for 15 s, while another
+    /// node was steady for it. That ends when the backend is up here again, or down for the others.
+    pub fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    /// Whether the health checks count all addresses as down. The report of an agent is ignored.
+    pub(super) fn fails_checks(&self) -> bool {
+        self.endpoints.iter().all(Endpoint::fails_checks)
+    }
+
+    /// Whether all checks of all addresses have failed for this long, and at least `fall` times.
+    pub(super) fn has_failed_for(&self, time: Duration) -> bool {
+        self.is_confirmed() && self.endpoints.iter().all(|one| one.has_failed_for(time))
+    }
+
+    /// Whether the checks of an address began before `time`, and all have passed since.
+    pub(super) fn has_passed_since(&self, time: Time) -> bool {
+        self.endpoints.iter().any(|one| one.has_passed_since(time))
     }
 
     /// Applies the operator overrides. Returns `None` if they are the same as before.

@@ -75,6 +75,10 @@ pub struct Endpoint {
     /// How many health checks in a row have had the same result as the last one, without extra
     /// checks that have failed.
     equal_results: u32,
+    /// When the first health check of that row ended; `None` before the first check.
+    equal_since: Option<Time>,
+    /// When the latest failed health check ended.
+    last_failure_at: Time,
     /// A health check of this endpoint has ended since the current round of checks started.
     pub(super) checked_in_round: bool,
     /// The next time that the endpoint comes up, it begins with a slow start.
@@ -105,6 +109,8 @@ impl Default for Endpoint {
             failure: None,
             failed_at: None,
             equal_results: 0,
+            equal_since: None,
+            last_failure_at: Time::ZERO,
             checked_in_round: false,
             is_cold: false,
             step: STEPS,
@@ -157,6 +163,11 @@ impl Endpoint {
         self.checked_in_round = true;
         if self.last_check_failed == success {
             self.equal_results = 0;
+            self.equal_since = None;
+        }
+        self.equal_since.get_or_insert(run.time.end);
+        if !success {
+            self.last_failure_at = run.time.end;
         }
         self.last_check_failed = !success;
         self.steadiness.record(run);
@@ -250,6 +261,7 @@ impl Endpoint {
     pub(super) fn reset_health(&mut self) {
         self.was_up = self.has_been_up();
         self.health.reset();
+        self.equal_since = None;
         self.ejected = false;
         self.is_overdue = false;
         self.set_cold();
@@ -338,6 +350,18 @@ impl Endpoint {
         let would_client_fail = !has_replied && !settings.has_indirect_check;
         let is_repeated = self.equal_results > 1;
         self.last_check_failed && (self.has_failed() || is_repeated && would_client_fail)
+    }
+
+    /// Whether the latest health checks have all failed, and the first and the last of them are this far
+    /// apart.
+    pub(super) fn has_failed_for(&self, time: Duration) -> bool {
+        let is_long = |since| self.last_failure_at >= since + time;
+        self.last_check_failed && self.equal_since.is_some_and(is_long)
+    }
+
+    /// Whether a health check had passed by `time`, and none has failed since.
+    pub(super) fn has_passed_since(&self, time: Time) -> bool {
+        !self.last_check_failed && self.equal_since.is_some_and(|since| since <= time)
     }
 
     /// Whether the endpoint is down or ejected.

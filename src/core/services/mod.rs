@@ -9,6 +9,7 @@ mod backend;
 mod endpoint;
 mod health;
 mod pool;
+mod reach;
 mod set;
 mod steadiness;
 mod tally;
@@ -18,6 +19,8 @@ pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
 pub use self::pool::{EndpointId, EndpointState, Pool, PoolTarget, Pools};
+pub(crate) use self::reach::Peers;
+pub use self::reach::Reach;
 pub(crate) use self::set::Services;
 
 use std::collections::BTreeMap;
@@ -26,9 +29,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use self::reach::Losses;
 use self::tally::Tally;
 use crate::model::{
-    AdminState, BackendId, MemberId, ServiceId, ServiceSettings, Time, Verdict, VerdictChange,
+    AdminState, BackendId, Balance, MemberId, ServiceId, ServiceSettings, Time, Verdict,
+    VerdictChange,
 };
 
 /// How long a node can need to receive another one's result, packet loss included.
@@ -57,6 +62,10 @@ pub struct Service {
     check_interval: Duration,
     #[serde(skip)]
     is_udp: bool,
+    #[serde(skip)]
+    balance: Balance,
+    #[serde(skip)]
+    losses: Losses,
 }
 
 impl Service {
@@ -113,6 +122,7 @@ impl Service {
 
     fn set_backends(&mut self, backends: Vec<Backend>, settings: &ServiceSettings) {
         self.is_udp = settings.is_udp;
+        self.balance = settings.balance;
         self.check_interval = settings
             .backends
             .iter()
@@ -175,12 +185,14 @@ impl Service {
     /// verdict that differs from this node's.
     pub fn record_views(&mut self, member: MemberId, verdicts: &[Verdict]) -> Vec<BackendId> {
         let mut differing = Vec::new();
-        for (backend, verdict) in Arc::make_mut(&mut self.backends).iter_mut().zip(verdicts) {
-            let is_new = backend.views.get(member) != *verdict;
-            backend.views.record(member, *verdict);
-            if is_new && *verdict != Verdict::Unknown && *verdict != backend.verdict() {
-                differing.push(backend.id());
-            }
+        for (position, verdict) in (0..self.backends.len()).zip(verdicts) {
+            self.change_backend(position, |backend| {
+                let is_new = backend.views.get(member) != *verdict;
+                backend.views.record(member, *verdict);
+                if is_new && *verdict != Verdict::Unknown && *verdict != backend.verdict() {
+                    differing.push(backend.id());
+                }
+            });
         }
         differing
     }

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::backend::AdminChange;
-use super::{Backend, CheckResult, CheckRun, Health, Service};
+use super::{Backend, CheckResult, CheckRun, Health, Peers, Reach, Service};
 use crate::event::{Effects, Output};
 use crate::model::{
-    Advice, BackendId, CheckFailure, CheckId, CheckSettings, CommandFailure, MemberId, Overrides,
-    ResolvedAddress, ServiceId, Settings, Time, Tracked, Verdict, VerdictChange, VipSettings,
+    Advice, BackendId, BackendSet, CheckFailure, CheckId, CheckSettings, CommandFailure, MemberId,
+    Overrides, ResolvedAddress, ServiceId, Settings, Time, Tracked, Verdict, VerdictChange,
+    VipSettings,
 };
 
 /// The services and the checks of this node.
@@ -314,6 +315,41 @@ impl Services {
                 service.change_backends(|backend| _ = backend.continue_slow_start(now));
             }
             effects.push(Output::PoolsChanged);
+        }
+    }
+
+    /// Decides which backends this node has lost.
+    pub(crate) fn update_losses(&mut self, peers: Peers<'_>, effects: &mut Effects) {
+        for service in &mut self.list {
+            if service.update_losses(peers) {
+                effects.publish_node_change();
+            }
+        }
+    }
+
+    /// See [`Extension::lost_backends`](crate::Extension::lost_backends).
+    pub(crate) fn lost_backends(&self) -> BackendSet {
+        let mut set = BackendSet::default();
+        for service in &self.list {
+            service.collect_lost(&mut set);
+        }
+        set
+    }
+
+    /// See [`Extension::steady_backends`](crate::Extension::steady_backends).
+    pub(crate) fn steady_backends(&self, peers: Peers<'_>) -> BackendSet {
+        let mut set = BackendSet::default();
+        for service in &self.list {
+            service.collect_steady(&mut set, peers);
+        }
+        set
+    }
+
+    /// The part of a tracked service that this node reaches. A check has no backends to lose.
+    pub(crate) fn reach(&self, tracked: Tracked) -> Reach {
+        match tracked {
+            Tracked::Service(id) => self.get(id).map(Service::reach).unwrap_or_default(),
+            Tracked::Check(_) => Reach::default(),
         }
     }
 

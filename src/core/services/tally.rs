@@ -21,6 +21,10 @@ pub(crate) struct Tally {
     pub(crate) unconfirmed: usize,
     /// The backends that are in a slow start.
     pub(crate) starting_slowly: usize,
+    /// The backends that are up for one member and down for another. This node counts as a member.
+    pub(crate) disputed: usize,
+    /// The backends that this node has lost; see [`Backend::is_lost`].
+    pub(crate) lost: usize,
 }
 
 impl Tally {
@@ -50,6 +54,8 @@ impl Tally {
                 &mut self.starting_slowly,
                 backend.slow_start_deadline().is_some(),
             ),
+            (&mut self.disputed, backend.views().is_disputed()),
+            (&mut self.lost, backend.is_lost()),
         ];
         counts
             .into_iter()

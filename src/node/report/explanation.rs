@@ -13,8 +13,8 @@ use jiff::Timestamp;
 use crate::cluster::state::CheckResults;
 use chinthe_config::{self as config, Config, Identity, Track, duration_text};
 use chinthe_core::{
-    Cause, CheckResult, Contribution, Core, Indicator, MemberId, MemberState, Quorum, Rank, Reason,
-    Time, Tracked, VipAdvertisement, VipState, Weight,
+    Cause, CheckResult, Contribution, Core, Indicator, MemberId, MemberState, Quorum, Rank, Reach,
+    Reason, Time, Tracked, VipAdvertisement, VipState, Weight,
 };
 use chinthe_report::status::{self, Explanation};
 use chinthe_wire::{member_id, vip_id};
@@ -45,8 +45,33 @@ impl CandidateView<'_> {
 /// A tracked service or check, with its result on a candidate and its effect on the priority.
 struct TrackResult<'a> {
     track: &'a Track,
+    weight: Weight,
     result: CheckResult,
+    reach: Reach,
     contribution: Contribution,
+}
+
+impl TrackResult<'_> {
+    /// The entry in the sum of the priority. `None` if it adds nothing, and no lost backend is the reason.
+    fn to_status(&self) -> Option<status::Contribution> {
+        let Contribution::Points(points) = self.contribution else {
+            return None;
+        };
+        let Reach { total, lost } = self.reach;
+        let mut reach = None;
+        if lost > 0 && self.weight.counts_in_part(self.result) {
+            let reached = total - lost;
+            reach = Some(status::Reach { reached, total });
+        }
+        if points == 0 && reach.is_none() {
+            return None;
+        }
+        Some(status::Contribution {
+            name: self.track.name.clone(),
+            points,
+            reach,
+        })
+    }
 }
 
 /// The data from which `chinthe explain` derives why each node holds a VIP or doesn't.
@@ -149,6 +174,14 @@ impl Explainer<'_> {
         }
     }
 
+    /// The part of a tracked service's backends that the node `id` reaches. `None` for a check.
+    fn reach(&self, tracked: Tracked, id: MemberId) -> Option<Reach> {
+        let Tracked::Service(service) = tracked else {
+            return None;
+        };
+        Some(self.core.reach(self.core.service(service)?, id, self.now))
+    }
+
     /// Each service and check that the VIP tracks, with its result on a candidate and its effect on
     /// that candidate's priority. Empty for a witness, and for a node with another configuration.
     fn tracks<'a>(&self, vip: &'a config::Vip, view: &CandidateView<'_>) -> Vec<TrackResult<'a>> {
@@ -161,10 +194,13 @@ impl Explainer<'_> {
                 weight: track.weight,
                 reverse: track.reverse,
             };
+            let reach = self.reach(track.what, view.id).unwrap_or_default();
             TrackResult {
                 track,
+                weight,
                 result,
-                contribution: weight.apply(result),
+                reach,
+                contribution: weight.apply_in_part(result, reach),
             }
         };
         vip.track.iter().map(evaluate).collect()
@@ -214,15 +250,7 @@ impl Explainer<'_> {
                 self.identity.name
             );
         }
-        let contributions = tracks.into_iter().filter_map(|tracked| {
-            let Contribution::Points(points @ (..=-1 | 1..)) = tracked.contribution else {
-                return None;
-            };
-            Some(status::Contribution {
-                name: tracked.track.name.clone(),
-                points,
-            })
-        });
+        let contributions = tracks.iter().filter_map(TrackResult::to_status);
         let mut contributions: Vec<_> = contributions.collect();
         let raise =
             (i32::from(view.priority()) - i32::from(base_priority)).saturating_sub(fitness.points);
@@ -230,6 +258,7 @@ impl Explainer<'_> {
             contributions.push(status::Contribution {
                 name: "move".into(),
                 points: raise,
+                reach: None,
             });
         }
         Explanation {
@@ -423,7 +452,7 @@ fn reason_text(
         }
         Reason::BackendsUnconfirmed => {
             format!(
-                "it disagrees with `{name}` about which backends are up; it waits until `rise` or `fall` health checks confirm its view"
+                "it disagrees with `{name}` about which backends are up; it waits until further health checks confirm its view"
             )
         }
         Reason::TrackUnchecked => {

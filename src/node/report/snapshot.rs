@@ -622,7 +622,10 @@ impl Snapshot {
         let backends = service
             .backends
             .iter()
-            .filter_map(|backend| self.backend(backend, counters, others, own));
+            .enumerate()
+            .filter_map(|(position, backend)| {
+                self.backend(backend, position, counters, others, own)
+            });
         let (connections_elsewhere, total_elsewhere) =
             others.get(&service.id.0).copied().unwrap_or_default();
         let counted = counters.services.get(&service.id);
@@ -651,6 +654,7 @@ impl Snapshot {
     fn backend(
         &self,
         configured: &config::Backend,
+        position: usize,
         counters: &Counters,
         others: &Connections,
         own: &BTreeSet<&Problem>,
@@ -658,6 +662,7 @@ impl Snapshot {
         let id = configured.id;
         let (service, backend) = self.core.backend(id)?;
         let views = self.views(backend);
+        let lost_on = self.core.lost_on(service, position, self.now);
         let drained = backend.is_drained_by_agent().then(|| {
             let source = if configured.check.agent.is_some() {
                 "agent"
@@ -684,6 +689,7 @@ impl Snapshot {
                 .iter()
                 .map(|(id, verdict)| (self.member_name(id), verdict))
                 .collect(),
+            lost_on: lost_on.into_iter().map(|id| self.member_name(id)).collect(),
             weight: backend.weight(),
             connections_active: traffic.active,
             connections_total: counted.map(|counted| counted.connections),

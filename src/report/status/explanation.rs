@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::model::{Candidate, Explanation, Member, Vip};
+use super::model::{Candidate, Explanation, Member, Reach, Vip};
 use super::text::{Table, clean};
 
 /// The table of `chinthe explain`: each node's role for the VIP, its faults, its priority and the reason.
@@ -84,8 +84,12 @@ fn priority(candidate: &Candidate) -> String {
     for contribution in contributions {
         let sign = if contribution.points < 0 { '-' } else { '+' };
         let points = contribution.points.unsigned_abs();
-        write!(text, " {sign} {points} ({})", clean(&contribution.name))
-            .expect("a String takes all");
+        let name = clean(&contribution.name);
+        let part = match contribution.reach {
+            Some(Reach { reached, total }) => format!(": reaches {reached} of {total} backends"),
+            None => String::new(),
+        };
+        write!(text, " {sign} {points} ({name}{part})").expect("a String takes all");
     }
     text
 }
@@ -103,6 +107,7 @@ mod tests {
             let contributions = vec![Contribution {
                 name: "myweb".to_owned(),
                 points,
+                reach: None,
             }];
             Some(Explanation {
                 base_priority: 101,

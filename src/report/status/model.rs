@@ -359,7 +359,7 @@ pub struct Explanation {
     /// The node's configured priority.
     pub base_priority: u8,
     /// What the tracked services and checks add to the node's priority now. Those that add nothing
-    /// are left out.
+    /// are left out, unless lost backends are the reason.
     pub contributions: Vec<Contribution>,
     /// How many nodes come before this one: the holder, and the candidates that would take over
     /// earlier.
@@ -382,6 +382,18 @@ pub struct Contribution {
     pub name: String,
     /// The points that are added to the priority. They can be negative.
     pub points: i32,
+    /// The part of a service's backends that the node reaches; absent if it has lost none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Reach>,
+}
+
+/// How many of a service's backends a node reaches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Reach {
+    /// The backends among `total` that the node hasn't lost.
+    pub reached: u32,
+    /// The backends that would get clients on some node.
+    pub total: u32,
 }
 
 /// A service or check that a VIP tracks.
@@ -481,6 +493,10 @@ pub struct Backend {
     pub agreed: Verdict,
     /// Each member's verdict, by the member's name.
     pub views: BTreeMap<String, Verdict>,
+    /// The names of the nodes that have lost the backend: its checks have failed there for 15 s, while
+    /// they passed on another node.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub lost_on: BTreeSet<String>,
     /// The backend's share of new connections: as configured, or as operators have set it.
     pub weight: u16,
     /// The open connections from this node to the backend.

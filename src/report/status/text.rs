@@ -253,7 +253,13 @@ fn services(status: &Status) -> Table {
             let views: Vec<String> = backend
                 .views
                 .iter()
-                .map(|(node, view)| format!("{node} {}", view.as_str()))
+                .map(|(node, view)| {
+                    if backend.lost_on.contains(node) {
+                        format!("{node} {} (lost)", view.as_str())
+                    } else {
+                        format!("{node} {}", view.as_str())
+                    }
+                })
                 .collect();
             table.row([
                 format!("  {}", backend.name),
@@ -564,6 +570,16 @@ mod tests {
             text.contains("  4\n    since: 2026-11-22T10:00:00Z\n    candidates: ha1 103\n"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn the_views_name_the_nodes_that_have_lost_a_backend() {
+        let mut status = pair();
+        let backend = &mut status.services[0].backends[0];
+        backend.views.insert("ha2".into(), Verdict::Down);
+        backend.lost_on.insert("ha2".into());
+        let text = render(&status);
+        assert!(text.contains("ha1 up, ha2 down (lost)"), "{text}");
     }
 
     #[test]

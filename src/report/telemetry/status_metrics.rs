@@ -27,7 +27,7 @@ pub(super) fn add(families: &mut Families<'_>, status: &Status, daemon: &DaemonC
     for service in status.services.iter().filter(|service| service.enabled) {
         add_service(families, service, status.proxy.connections_limit);
         for backend in &service.backends {
-            add_backend(families, service, backend);
+            add_backend(families, service, backend, &status.node);
         }
     }
 }
@@ -454,7 +454,7 @@ fn state_of(backend: &Backend, is_served: bool) -> &'static str {
     }
 }
 
-fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend) {
+fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend, node: &str) {
     let name = [("service", &*service.name), ("backend", &backend.name)];
     let with = |label, value| [name[0], name[1], (label, value)];
     let traffic = backend.traffic();
@@ -522,6 +522,11 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
                 "chinthe_backend_disagreement",
                 &backend.is_disputed(),
                 "Whether this node's own verdict differs from that of the majority of the members.",
+            ),
+            (
+                "chinthe_backend_lost",
+                &backend.lost_on.contains(node),
+                "Whether this node has lost the backend: its checks have failed here for 15 s, while they passed on another node.",
             ),
             (
                 "chinthe_backend_weight",

@@ -12,7 +12,7 @@ use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(a_holder_keeps_the_vip_until_it_has_lost_its_last_backend),
+    test_fn!(a_holder_with_a_high_priority_keeps_the_vip_until_its_last_backend_fails),
     test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
     test_fn!(dead_backends_without_a_health_check_move_no_vip).long(),
     test_fn!(health_views_of_dead_members_are_ignored).long(),
@@ -73,7 +73,9 @@ fn priority(node: &Node) -> Result<i64, LabError> {
         .unwrap_or(-1))
 }
 
-fn a_holder_keeps_the_vip_until_it_has_lost_its_last_backend(sandbox: Sandbox) -> Outcome {
+fn a_holder_with_a_high_priority_keeps_the_vip_until_its_last_backend_fails(
+    sandbox: Sandbox,
+) -> Outcome {
     let cluster = start(sandbox, 3, "ha3")?;
     let ha3 = cluster.node("ha3")?;
     assert_eq!(priority(ha3)?, 112);

@@ -11,7 +11,7 @@ use chinthe_core::Time;
 
 use super::facts::{Condition, Facts, Record};
 use super::seconds;
-use super::setup::{Firewall, Group, Indicator, OWNER, Server, Setup};
+use super::setup::{BACKENDS, Firewall, Group, Indicator, OWNER, Server, Setup, backends_of};
 use super::story::{LENGTH, START};
 
 /// The longest time between two moments.
@@ -27,6 +27,8 @@ const NOTIFY_GRACE: Duration = seconds(30);
 const UNSTEADY_TIME: Duration = seconds(300);
 /// How long a difference to an unsteady node has to last.
 const LASTING_DIFFERENCE: Duration = seconds(60);
+/// How long a backend has to fail on only one node before it costs its part of a weight.
+const LOSS_TIME: Duration = seconds(15);
 
 /// The result that an indicator has on a node, once the node has had the time to measure it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +55,8 @@ pub(super) struct Moment<'a> {
     blind_marks: Vec<(usize, Indicator)>,
     /// The nodes that have failed at a port in a hold, and have shown no repair since.
     marked: Vec<usize>,
+    /// The nodes that don't reach a backend, each with that backend, if another node has reached it since.
+    one_sided: Vec<(usize, usize)>,
     /// For each node: whether it can hold the VIPs; `None` if that is unsure.
     eligible: Vec<Option<bool>>,
 }
@@ -80,6 +84,9 @@ pub(super) enum Certainty {
 pub(super) struct Failures {
     pub(super) challenger: Vec<Indicator>,
     pub(super) holder: Vec<Indicator>,
+    /// The ports of the services of which the challenger has lost one backend, and those of the holder.
+    pub(super) challenger_losses: Vec<usize>,
+    pub(super) holder_losses: Vec<usize>,
     /// The indicators that may pass on both nodes. That matters where a priority is at its limit.
     pub(super) doubtful: Vec<Indicator>,
     /// A tracked check or service fails only on the challenger, which may thus be a replica.
@@ -163,6 +170,7 @@ impl<'a> Evidence<'a> {
             readings: Vec::new(),
             blind_marks: Vec::new(),
             marked: Vec::new(),
+            one_sided: self.find_one_sided(facts),
             eligible: (0..self.setup.nodes)
                 .map(|node| self.eligibility(facts, node))
                 .collect(),
@@ -186,6 +194,93 @@ impl<'a> Evidence<'a> {
             }
         }
         self.moments.push(moment);
+    }
+
+    /// [`Moment::one_sided`] for the moment that follows the present ones.
+    fn find_one_sided(&self, facts: &Facts) -> Vec<(usize, usize)> {
+        let before = self.moments.last().map_or(&[][..], |last| &last.one_sided);
+        let running = || (0..self.setup.nodes).filter(|node| facts.runs(*node));
+        let mut found = Vec::new();
+        for backend in self.setup.services().flat_map(backends_of) {
+            let is_reached = running().any(|node| facts.reaches(node, backend));
+            for node in running() {
+                let was_one_sided = before.contains(&(node, backend));
+                let is_one_sided = if facts.reaches(node, backend) {
+                    // Chance can keep a repaired backend from passing `rise` checks.
+                    was_one_sided && facts.has(node, Condition::Unreliable(backend / BACKENDS))
+                } else {
+                    was_one_sided || is_reached
+                };
+                if is_one_sided {
+                    found.push((node, backend));
+                }
+            }
+        }
+        found
+    }
+
+    /// The ports of the services that are tracked with another weight than 0.
+    fn weighted_services(&self) -> impl Iterator<Item = usize> {
+        self.group.track.iter().filter_map(|tracked| match tracked {
+            (Indicator::Service(port), weight) if *weight != 0 => Some(*port),
+            _ => None,
+        })
+    }
+
+    /// The longest time from the beginning of a one-sided fault until the backend counts as lost.
+    fn time_to_loss(&self) -> Duration {
+        LOSS_TIME + self.setup.health_check.detection_time() + self.setup.interval * 2
+    }
+
+    /// The ports of the weighted services of which a node may have lost a backend.
+    fn possible_losses(&self, node: usize, now: usize) -> Vec<usize> {
+        let may_be_lost = |backend| {
+            let mut recent = self.recent(now).iter();
+            recent.any(|moment| moment.one_sided.contains(&(node, backend)))
+        };
+        let ports = self.weighted_services();
+        ports
+            .filter(|port| backends_of(*port).any(may_be_lost))
+            .collect()
+    }
+
+    /// The ports of the weighted services of which a node has surely lost a backend: it has not reached
+    /// that one for long, while it was healthy for another node with the same file.
+    fn sure_losses(&self, node: usize, now: usize) -> Vec<usize> {
+        let is_lost = |backend: usize, other: usize| {
+            let unreliable = Condition::Unreliable(backend / BACKENDS);
+            let mut lately = self.last(self.time_to_loss(), now).iter();
+            let is_one_sided = lately.all(|Moment { facts, .. }| {
+                facts.runs(node)
+                    && facts.runs(other)
+                    && facts.has_one_file()
+                    && !facts.reaches(node, backend)
+            });
+            is_one_sided
+                && self
+                    .last(UNSTEADY_TIME + self.time_to_loss(), now)
+                    .iter()
+                    .all(|Moment { facts, .. }| {
+                        facts.reaches(other, backend) && !facts.has(other, unreliable)
+                    })
+        };
+        let has_loss = |port: &usize| {
+            backends_of(*port)
+                .any(|backend| (0..self.setup.nodes).any(|other| is_lost(backend, other)))
+        };
+        self.weighted_services().filter(has_loss).collect()
+    }
+
+    /// Whether a node has missed a backend of a weighted service for too short a time to know its priority.
+    pub(super) fn has_new_loss(&self, node: usize, now: usize) -> bool {
+        let moments = self.last(self.time_to_loss(), now);
+        let mut backends = self.weighted_services().flat_map(backends_of);
+        backends.any(|backend| {
+            let misses = |moment: &Moment<'_>| {
+                moment.facts.runs(node) && !moment.facts.reaches(node, backend)
+            };
+            misses(&self.moments[now]) && !moments.iter().all(misses)
+        })
     }
 
     fn eligibility(&self, facts: &Facts, node: usize) -> Option<bool> {
@@ -412,6 +507,16 @@ impl<'a> Evidence<'a> {
             failures.is_replica |= is_tracked && on_challenger && !on_holder;
             failures.holder.extend(on_holder.then_some(*indicator));
         }
+        (failures.challenger_losses, failures.holder_losses) = match certainty {
+            Certainty::Possibly => (
+                self.sure_losses(challenger, now),
+                self.possible_losses(holder, now),
+            ),
+            Certainty::Surely => (
+                self.possible_losses(challenger, now),
+                self.sure_losses(holder, now),
+            ),
+        };
         failures
     }
 
@@ -447,10 +552,12 @@ impl<'a> Evidence<'a> {
     }
 
     /// keepalived's sum for a node on which these indicators fail, during a `move` to `destination`.
+    /// The services at the ports `losses` lack one backend.
     pub(super) fn priority(
         &self,
         node: usize,
         failed: &[Indicator],
+        losses: &[usize],
         destination: Option<usize>,
     ) -> i16 {
         let Group {
@@ -470,9 +577,14 @@ impl<'a> Evidence<'a> {
         let counted = track
             .iter()
             .filter(|(indicator, weight)| failed.contains(indicator) == (*weight < 0));
-        counted
-            .fold(i16::from(base), |sum, (_, weight)| sum + weight)
-            .clamp(1, 254)
+        let mut sum = counted.fold(i16::from(base), |sum, (_, weight)| sum + weight);
+        for (indicator, weight) in track {
+            let has_loss = matches!(indicator, Indicator::Service(port) if losses.contains(port));
+            if has_loss && !failed.contains(indicator) {
+                sum -= weight.abs() / BACKENDS as i16;
+            }
+        }
+        sum.clamp(1, 254)
     }
 }
 

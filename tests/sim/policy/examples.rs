@@ -134,6 +134,77 @@ fn the_vip_leaves_a_holder_that_alone_loses_its_backends_and_waits_a_minute_for_
     }
 }
 
+/// Nodes whose priorities differ by 1, and a service with two backends that is tracked with weight 20.
+fn weighted_service(nodes: usize) -> Setup {
+    let mut setup = setup(nodes, &[Server::Proxy]);
+    setup.groups[0].track.push((Indicator::Service(0), 20));
+    setup
+}
+
+#[test]
+fn the_vip_leaves_a_holder_that_has_lost_a_backend_for_15_s_and_returns_after_the_repair() {
+    let lost = [BackendLost(0)];
+    // The VIP's `preempt_delay`, and the limits of the move's time.
+    for (delay, limits) in [
+        (0, seconds(15)..seconds(23)),
+        (30, seconds(45)..seconds(53)),
+    ] {
+        let mut setup = weighted_service(2);
+        setup.groups[0].preempt_delays.fill(seconds(delay));
+        let record = play(&setup, &[begin(60, &lost, &[0]), end(200, &lost, &[0])]);
+        let time = time_until_held(&record, 60, 1).unwrap();
+        assert!(limits.contains(&time), "{delay}: {time:?}");
+        assert_eq!(holders_from(&record, 59), [0, 1, 0]);
+    }
+}
+
+#[test]
+fn a_loss_needs_a_steady_node_and_lasts_until_the_backend_is_down_for_all() {
+    let lost = [BackendLost(0)];
+    let steps = [
+        begin(60, &lost, &[0, 1]),
+        end(100, &lost, &[1]),
+        // One failed check at most.
+        begin(500, &lost, &[1]),
+        end(502, &lost, &[1]),
+        begin(700, &lost, &[1]),
+    ];
+    let record = play(&weighted_service(2), &steps);
+    assert_eq!(holders_from(&record, 59), [0, 1, 0]);
+    let left_after = time_until_held(&record, 100, 1).unwrap();
+    assert!(
+        (seconds(295)..seconds(305)).contains(&left_after),
+        "{left_after:?}"
+    );
+    assert!(time_until_held(&record, 500, 0) > Some(seconds(200)));
+}
+
+#[test]
+fn a_node_that_has_lost_a_backend_gets_no_vip_by_a_restart_or_a_reload() {
+    let steps = [
+        begin(0, &[OldFile], &[0, 1]),
+        begin(60, &[BackendLost(0)], &[0]),
+        begin(120, &[Stopped], &[0]),
+        end(130, &[Stopped], &[0]),
+        end(200, &[OldFile], &[0]),
+        end(260, &[OldFile], &[1]),
+    ];
+    assert_eq!(
+        holders_from(&play(&weighted_service(2), &steps), 59),
+        [0, 1]
+    );
+}
+
+#[test]
+fn the_vip_skips_a_node_that_loses_the_same_backend_a_little_later() {
+    let lost = [BackendLost(0)];
+    let steps = [begin(60, &lost, &[0]), begin(66, &lost, &[1])];
+    assert_eq!(
+        holders_from(&play(&weighted_service(3), &steps), 59),
+        [0, 2]
+    );
+}
+
 #[test]
 fn busy_backends_move_nothing() {
     for flaw in [

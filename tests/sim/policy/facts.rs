@@ -88,7 +88,7 @@ impl Facts {
         backends_of(port).any(|backend| self.reaches(node, backend))
     }
 
-    fn reaches(&self, node: usize, backend: usize) -> bool {
+    pub(super) fn reaches(&self, node: usize, backend: usize) -> bool {
         !self.has(node, Condition::BackendLost(backend))
             && !self.has(node, Condition::BackendSilent(backend))
     }

@@ -59,6 +59,8 @@ fn run(seed: u64) -> Outcome {
     setup.draw_irregularities(&mut random);
     let mut story = story::draw(&setup, &mut random);
     story::add_irregularities(&mut story, &setup, &mut random);
+    // With numbers of its own, so that a story without such a loss is the same as before there was one.
+    story::add_lasting_loss(&mut story, &setup, &mut Random::new(!seed));
     play(seed, &setup, story, random)
 }
 
@@ -99,6 +101,7 @@ fn the_seeds_of_earlier_findings_pass() {
     for seed in [466, 1904, 2103, 5614, 7378, 9119, 9129, 14485, 14928] {
         assert_eq!(run_regular(seed).finding, None);
     }
+    assert_eq!(run(100_482).finding, None);
 }
 
 #[test]

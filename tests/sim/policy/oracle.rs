@@ -6,7 +6,7 @@
 //! | no harm | No hand-over goes to a node with more known faults than another candidate. |
 //! | reason | A VIP leaves an eligible holder only for a better node, or for a speculative move while it serves nothing. So shared faults, also by chance, full ports and the faults of other VIPs move nothing. |
 //! | bound | A return waits for `preempt_delay` and the back-off, and needs the holder's file or a newer one. No VIP wanders. |
-//! | convergence | After these waits no node is better than the holder, and a group is on one node. |
+//! | convergence | After these waits no node is better than the holder, also by the part of the backends that it reaches, and a group is on one node. |
 //! | truth | The successor is the second node of `explain`, and the one that `drain` has judged. |
 //! | VRRP | With only weighted checks the holder is keepalived's, after no more moves. |
 //!
@@ -247,7 +247,8 @@ impl Oracle<'_> {
             );
         }
         let has_same_file = facts.have_same_file(node, holder);
-        let waited = duration_of(is_better && has_same_file, &mut self.better_since[node], at);
+        let is_owed = is_better && has_same_file && !self.evidence.has_new_loss(node, now);
+        let waited = duration_of(is_owed, &mut self.better_since[node], at);
         let losses = self.moves.iter().filter(|one| one.from == node).count();
         let wait = self.wait(node, losses) + self.evidence.settling_time;
         require!(
@@ -472,7 +473,7 @@ impl Oracle<'_> {
                 .filter(|indicator| !facts.passes(*node, *indicator))
                 .collect();
             (
-                self.evidence.priority(*node, &failed, None),
+                self.evidence.priority(*node, &failed, &[], None),
                 Some(*node) == master,
                 *node,
             )
@@ -574,12 +575,18 @@ impl Oracle<'_> {
         failures: &Failures,
         destination: Option<usize>,
     ) -> bool {
-        let own = self
-            .evidence
-            .priority(node, &failures.challenger, destination);
-        let holders = self
-            .evidence
-            .priority(holder, &failures.holder, destination);
+        let own = self.evidence.priority(
+            node,
+            &failures.challenger,
+            &failures.challenger_losses,
+            destination,
+        );
+        let holders = self.evidence.priority(
+            holder,
+            &failures.holder,
+            &failures.holder_losses,
+            destination,
+        );
         own > holders || own == holders && destination == Some(node)
     }
 

@@ -106,6 +106,21 @@ pub(super) fn add_irregularities(
     }
 }
 
+/// Lets one node lose one backend for some minutes, in some stories that have other faults, too.
+pub(super) fn add_lasting_loss(steps: &mut Vec<(Time, Step)>, setup: &Setup, random: &mut Random) {
+    let backends: Vec<usize> = setup.services().flat_map(backends_of).collect();
+    let is_only_chance = setup.chance.is_some_and(|chance| chance.is_only_fault);
+    if backends.is_empty() || is_only_chance || setup.is_plain_vrrp || random.per_mille(300) {
+        return;
+    }
+    let fault = vec![Condition::BackendLost(random.pick(&backends))];
+    let node = vec![random.below(setup.nodes)];
+    let at = START + random.between(seconds(20), seconds(1400));
+    let length = random.between(seconds(150), seconds(350));
+    steps.push((at, Step::Begin(fault.clone(), node.clone())));
+    steps.push((at + length, Step::End(fault, node)));
+}
+
 impl Story<'_> {
     fn wait(&mut self) {
         let (shortest, longest) = self.random.pick(&[(0, 10), (10, 40), (40, 70), (40, 120)]);

@@ -147,6 +147,9 @@ fn a_health_view_that_differs_from_the_cluster_is_marked() {
     assert!(!page.contains("cluster: up"), "{page}");
     status.services[0].backends[0].health = Verdict::Down;
     assert!(render(&status).contains("cluster: up"));
+    assert!(!page.contains("lost on"), "{page}");
+    status.services[0].backends[0].lost_on.insert("ha2".into());
+    assert!(render(&status).contains("lost on ha2"));
 }
 
 #[test]

@@ -283,6 +283,7 @@ fn every_documented_family_is_there_with_its_type() {
         ("chinthe_service_first_byte_seconds", "histogram"),
         ("chinthe_backend_admin_state", "gauge"),
         ("chinthe_backend_views", "gauge"),
+        ("chinthe_backend_lost", "gauge"),
         ("chinthe_backend_disagreement", "gauge"),
         ("chinthe_backend_weight", "gauge"),
         ("chinthe_backend_transitions_total", "counter"),
@@ -699,6 +700,8 @@ fn the_status_is_shown_as_it_is() {
     traffic.connect_duration = histogram(&[0, 90, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 1], ms(1500));
     traffic.connection_duration = histogram(&[5, 0, 0, 0, 0, 0, 0, 1], Duration::from_secs(7200));
     service.backends[0].admin = AdminState::Drain;
+    service.backends[0].lost_on.insert("ha3".into());
+    service.backends[1].lost_on.insert(status.node.clone());
     service.backends[0].views = [
         ("ha1", Verdict::Up),
         ("ha2", Verdict::Up),
@@ -793,6 +796,10 @@ fn the_status_is_shown_as_it_is() {
         2.0,
     );
     is(r#"chinthe_backend_up{service="myweb",backend="web2"}"#, 0.0);
+    for (backend, is_lost) in [("web1", 0.0), ("web2", 1.0)] {
+        let labels = format!(r#"service="myweb",backend="{backend}""#);
+        is(&format!("chinthe_backend_lost{{{labels}}}"), is_lost);
+    }
 }
 
 /// The names of the metric families about backends.
