@@ -446,9 +446,11 @@ impl Planner<'_> {
         let covered: BTreeSet<_> = on_link
             .map(|check| (check.path.service, check.path.address.port()))
             .collect();
+        // After a resignation a node counts as no candidate until its next advertisement. The checks of
+        // that VIP's ports have to continue, or a closed one would look open and end the node's mark.
         let vips = self.vips.iter().filter(|vip| {
             next.advertised(vip.id())
-                .is_some_and(|vip| vip.state != VipState::Initialize)
+                .is_some_and(|vip| vip.ineligibility.is_none())
         });
         let addresses = [Some(next.address()), self.other_address(next)];
         // Several VIPs can have the same port.
