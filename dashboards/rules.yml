@@ -255,7 +255,7 @@ groups:
       - alert: ChintheVipUnreachable
         expr: |
           max by (cluster, vip, service) (chinthe_vip_path_up) == 0
-            or group by (cluster, vip, service) (chinthe_outage{cause="check_fails"})
+            or group by (cluster, vip, service) (chinthe_outage{cause=~"check_fails|no_listener"})
         for: 1m
         labels: { severity: critical }
         annotations:

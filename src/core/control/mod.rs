@@ -15,7 +15,7 @@ mod waiting_clients;
 pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,9 +35,9 @@ use crate::guard::{GuardVip, Inherited, VipOrder};
 use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
-    AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, Indicator, LinkState,
-    Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason, ServiceId, Settings,
-    Stamp, Time, Tracked, VipAdvertisement, VipId, VipState, hash,
+    AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, Holder, Indicator,
+    LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason, ServiceId,
+    Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
 };
 use crate::node::{Context, NodeState, Streak};
 use crate::paths;
@@ -899,6 +899,26 @@ impl Core {
         leader
             .and_then(|leader| self.vip(leader))
             .is_some_and(|vip| vip.candidate.path.needs_repeated_notify(now))
+    }
+
+    /// The addresses of `local_ports` at which no program on this holder has listened for some seconds,
+    /// while no other node checks the VIP. The path checks of another node would show that.
+    pub fn unchecked_missing_listeners(&self, vip: &VipInstance) -> Vec<SocketAddr> {
+        let Some(leader) = self.vip(vip.settings().elected_as()) else {
+            return Vec::new();
+        };
+        let hold = Holder {
+            member: self.node.settings.me,
+            term: leader.term(),
+        };
+        let now = self.decided_at;
+        if !vip.is_holding()
+            || self.members().path_verdict(leader.id(), hold, now) != Verdict::Unknown
+        {
+            return Vec::new();
+        }
+        let indicators = &vip.candidate.indicators;
+        indicators.missing_listeners(&self.node.context(now))
     }
 
     /// This node's path checks.

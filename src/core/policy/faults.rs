@@ -179,6 +179,17 @@ impl VipIndicators {
         self.ports.push(port);
     }
 
+    /// The addresses whose indicator *listener* has failed on this node for the [`SETTLING_TIME`].
+    pub(crate) fn missing_listeners(&self, context: &Context<'_>) -> Vec<SocketAddr> {
+        let is_missing = |address: &SocketAddr| {
+            let id = Indicator::Listener(*address).id();
+            let result = context.node.results.get(id, context.now);
+            result.fails() && context.now >= result.since + SETTLING_TIME
+        };
+        let local = self.ports.iter().filter(|port| port.is_local());
+        local.map(|port| port.address).filter(is_missing).collect()
+    }
+
     /// The indicators of this VIP that fail on some node.
     pub(crate) fn failing_anywhere<'a>(
         &'a self,

@@ -84,7 +84,11 @@ pub(super) fn of_programs(
     let of_port = |port: &u16| {
         let name = local_port_name(*port);
         let gets_clients = |node: &str| vip.share_of(node) > 0.0;
-        at_vips(&name, &[vip], gets_clients, problems).map(|outage| (name, outage))
+        let mut outage = at_vips(&name, &[vip], gets_clients, problems);
+        if outage.is_none() && lacks_listener(vip, *port, problems) {
+            outage = Some(Outage::NoListener);
+        }
+        Some((name, outage?))
     };
     let outages: BTreeMap<_, _> = vip.local_ports.iter().filter_map(of_port).collect();
     if !outages.is_empty() {
@@ -118,6 +122,18 @@ pub(super) fn of_programs(
     failing
         .map(|check| (check.name.clone(), Outage::CheckFails))
         .collect()
+}
+
+/// Whether each node that serves a VIP reports that no program listens at one of its `local_ports`.
+fn lacks_listener(vip: &Vip, port: u16, problems: &[(&str, &Problem)]) -> bool {
+    serving_nodes(vip).all(|node| {
+        problems.iter().any(|(seen_by, problem)| match problem {
+            Problem::PathFails {
+                fault: PathFault::NoListener { vip: name, address },
+            } => seen_by == node && *name == vip.name && address.port() == port,
+            _ => false,
+        })
+    })
 }
 
 /// The outage of the service or local port with this name, at VIPs that all have a holder.

@@ -253,7 +253,9 @@ impl Paths {
             }
             // A closed port is reported by the node that checks it. Backends and checks have
             // problems of their own.
-            let lost = vip.lost_listeners().into_iter().map(Indicator::Listener);
+            let mut lost = BTreeSet::from_iter(vip.lost_listeners());
+            lost.extend(core.unchecked_missing_listeners(vip));
+            let lost = lost.into_iter().map(Indicator::Listener);
             let unproven = lost.filter(|listener| !vip.own_failures().contains(listener));
             let failures = vip.own_failures().iter().copied().chain(unproven);
             let own = failures.filter_map(|indicator| match indicator {

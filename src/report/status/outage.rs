@@ -17,6 +17,8 @@ pub enum Outage {
     SilentBackends,
     /// The path checks of a port fail on all nodes that get its clients.
     PortClosed,
+    /// No program listens at a port of `local_ports` on any node that gets its clients.
+    NoListener,
     /// A node that gets clients has the problem `port_full`.
     Full,
     /// The tracked check of a local program fails on all nodes that get its clients.
@@ -42,6 +44,7 @@ impl Outage {
             Self::NoBackend => "there is no usable backend",
             Self::SilentBackends => "no backend replies to the clients",
             Self::PortClosed => "the other nodes' test connections to a port at the VIP all fail",
+            Self::NoListener => "no program listens at the port on a node that serves the VIP",
             Self::Full => "the connection limit is reached, and new clients get no reply",
             Self::CheckFails => "the program fails its check on each node that serves the VIP",
             Self::Other => "the status of a node with a newer version has the cause",

@@ -178,7 +178,8 @@ pub enum PathFault {
         path: CheckedPath,
         error: PathError,
     },
-    /// No program on this node listens at an address of a VIP, and one on another node does.
+    /// No program on this node listens at an address of a VIP. One on another node does, or this node
+    /// holds the VIP and no other one checks it.
     NoListener { vip: String, address: SocketAddr },
     /// The packets that the holder of a VIP passes on don't arrive on this node. `mtu` is this
     /// node's MTU if smaller packets do.

@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::fs::{self, Permissions};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -25,6 +26,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(only_the_command_that_has_failed_is_repeated_until_it_succeeds).long(),
     test_fn!(the_holder_runs_its_command_again_after_a_second_holder_and_for_a_failed_path).long(),
     test_fn!(a_node_that_starts_as_no_candidate_reports_fault).long(),
+    test_fn!(a_program_that_never_listens_on_the_last_node_is_an_outage).long(),
 ];
 
 fn file(node: &Node, name: &str) -> PathBuf {
@@ -142,6 +144,26 @@ fn an_upgrade_waits_for_the_script_and_for_a_new_daemon_that_is_late(sandbox: Sa
     answers(&cluster, began, 1)?;
     assert_eq!((ha1.daemon()?, term(ha1)?), (new, first_term));
     Ok(())
+}
+
+fn a_program_that_never_listens_on_the_last_node_is_an_outage(sandbox: Sandbox) -> Outcome {
+    let text = DEFAULT_CONFIG.with_options("vip.0", "notify = ['/bin/true']\nlocal_ports = [5432]");
+    let lab = cluster::with_file(sandbox, text)
+        .without_daemons()
+        .start()?;
+    let ha1 = lab.node("ha1")?;
+    ha1.start()?;
+    await_problem(&lab, "ha1", "path_fails", &["no program on `ha1`", ":5432"])?;
+    let status = ha1.command().arg("status").exit_with(&[3])?;
+    let first_line = status.lines().next().unwrap_or_default();
+    assert!(first_line.contains("down: no program listens"), "{status}");
+
+    let namespace = ha1.machine().namespace();
+    let _program = namespace.within(|| TcpListener::bind("0.0.0.0:5432"))?;
+    Ok(lab.wait_for("the end of the outage", WAIT_TIMEOUT, || {
+        ha1.status()
+            .is_ok_and(|status| status["vips"][0]["outages"].is_null())
+    })?)
 }
 
 fn a_script_that_hangs_delays_no_failover_and_makes_room_for_the_next(sandbox: Sandbox) -> Outcome {
