@@ -1,6 +1,6 @@
 //! A problem as the status shows it.
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::phrases::names;
 use super::problem_details::{CheckedPath, PathFault};
@@ -25,9 +25,19 @@ pub struct ProblemText {
     /// The node that a failed path check can't reach.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unreachable: Option<String>,
+    /// The facts from which the message is made. `None` if the status is from another version whose
+    /// facts this one can't read. Unlike the other fields, they can change with each version.
+    #[serde(default, deserialize_with = "read_details")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub details: Option<Problem>,
     /// Further reports that have the same cause. Their own `also` is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub also: Vec<ProblemText>,
+}
+
+fn read_details<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Problem>, D::Error> {
+    let json = serde_json::Value::deserialize(deserializer)?;
+    Ok(serde_json::from_value(json).ok())
 }
 
 impl ProblemText {
@@ -69,6 +79,7 @@ impl Problem {
             hint: wording.hint,
             nodes,
             unreachable: self.unreachable_node().cloned(),
+            details: Some(self.clone()),
             also: Vec::new(),
         }
     }
@@ -246,5 +257,6 @@ mod tests {
         let status: Status = serde_json::from_str(&newer).expect("it is a status");
         assert!(status.is_degraded());
         assert_eq!(status.problems[0].kind, ProblemKind::Other);
+        assert_eq!(status.problems[0].details, None);
     }
 }
