@@ -74,7 +74,7 @@ Exit status: 0 no errors, 1 there are errors.
 Examples:
   sudo chinthe doctor
   sudo chinthe doctor --config ./chinthe.toml --node ha2")]
-    Doctor(HostArguments),
+    Doctor(DoctorArguments),
     /// Convert configuration files of keepalived and HAProxy
     #[command(after_help = "\
 A report on standard error lists the repaired lines, and ends with what you have to do or decide.
@@ -385,6 +385,15 @@ pub(super) struct RunArguments {
     /// Format of the log; `auto` uses the variable `CHINTHE_LOG_FORMAT`, or else text
     #[arg(long, value_name = "FORMAT", default_value = "auto", value_parser = log_format())]
     pub(super) log: Format,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct DoctorArguments {
+    #[command(flatten)]
+    pub(super) host: HostArguments,
+    /// Print the findings as JSON. This is for the tests, and can change with each version
+    #[arg(long, hide = true)]
+    pub(super) json: bool,
 }
 
 #[derive(Debug, Args)]

@@ -2,13 +2,20 @@
 
 use std::process::ExitCode;
 
-use super::arguments::HostArguments;
+use super::arguments::{DoctorArguments, HostArguments};
 use super::output::{FAILED, print_error, print_report};
 use crate::doctor::{self, Finding, Level};
 use chinthe_config::{self as config, ErrorReport};
 
-pub(super) fn run(arguments: &HostArguments) -> Result<ExitCode, ErrorReport> {
-    Ok(if report(arguments, Vec::new())? {
+pub(super) fn run(arguments: &DoctorArguments) -> Result<ExitCode, ErrorReport> {
+    let has_error = if arguments.json {
+        let findings = examine(&arguments.host, Vec::new())?;
+        print_report(&format!("{}\n", serde_json::json!(findings)))?;
+        has_error(&findings)
+    } else {
+        report(&arguments.host, Vec::new())?
+    };
+    Ok(if has_error {
         ExitCode::from(FAILED)
     } else {
         ExitCode::SUCCESS
@@ -20,23 +27,35 @@ pub(super) fn report(
     arguments: &HostArguments,
     later_nodes: Vec<String>,
 ) -> Result<bool, ErrorReport> {
-    let (config, lints) = config::load(&arguments.config)?;
-    print_error(&config::warnings(
-        &arguments.config.display().to_string(),
-        &lints,
-    ));
-    let findings = doctor::examine(
-        &arguments.config,
-        config,
-        arguments.node.as_deref(),
-        later_nodes,
-    )?;
+    let findings = examine(arguments, later_nodes)?;
     let report: String = findings
         .iter()
         .map(|finding| format!("{finding}\n"))
         .collect();
     print_report(&format!("{report}\n{}\n", summary(&findings)))?;
-    Ok(findings.iter().any(|finding| finding.level == Level::Error))
+    Ok(has_error(&findings))
+}
+
+fn examine(
+    arguments: &HostArguments,
+    later_nodes: Vec<String>,
+) -> Result<Vec<Finding>, ErrorReport> {
+    let (config, lints) = config::load(&arguments.config)?;
+    print_error(&config::warnings(
+        &arguments.config.display().to_string(),
+        &lints,
+    ));
+    let node = arguments.node.as_deref();
+    Ok(doctor::examine(
+        &arguments.config,
+        config,
+        node,
+        later_nodes,
+    )?)
+}
+
+fn has_error(findings: &[Finding]) -> bool {
+    findings.iter().any(|finding| finding.level == Level::Error)
 }
 
 fn summary(findings: &[Finding]) -> String {

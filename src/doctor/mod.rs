@@ -34,6 +34,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::thread;
 
+use serde::Serialize;
+
 use chinthe_config::interfaces::{Interface, find_defaults, set_defaults};
 use chinthe_config::{self as config, Config, Failure, Identity};
 use chinthe_core::ServiceId;
@@ -51,7 +53,8 @@ use self::host::unit::Unit;
 use self::host::{access, files, interfaces, kernel, ports};
 
 /// How serious a finding is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum Level {
     /// All is well.
@@ -66,19 +69,38 @@ pub(crate) enum Level {
     Error,
 }
 
+/// Where a finding sends the operator. The tests compare that with the fault that they have caused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Topic {
+    /// A firewall of this host or of another node.
+    Firewall,
+    /// A machine or a program that is no part of the cluster.
+    Stranger,
+    /// A backend.
+    Backend,
+    /// The finding repeats a problem of the daemon's status.
+    Status,
+    /// This host, its files, or another node.
+    Other,
+}
+
 /// What one check has found.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Finding {
     pub(crate) level: Level,
+    topic: Topic,
     /// What was seen.
     pub(crate) message: String,
     /// What to do; empty if there is nothing to do.
     pub(crate) hint: String,
-    /// The messages of further findings that have the same cause.
-    also: Vec<String>,
+    /// Further findings that have the same cause. Their own `also` is empty.
+    also: Vec<Finding>,
     /// The traffic that this finding shows to be blocked.
+    #[serde(skip)]
     blocked: BTreeSet<Traffic>,
     /// This finding is only a symptom if an earlier one shows that this traffic is blocked.
+    #[serde(skip)]
     symptom_of: Option<Traffic>,
 }
 
@@ -95,6 +117,7 @@ impl Finding {
     fn new(level: Level, message: impl Display, hint: impl Display) -> Self {
         Self {
             level,
+            topic: Topic::Other,
             message: message.to_string(),
             hint: hint.to_string(),
             also: Vec::new(),
@@ -123,20 +146,29 @@ impl Finding {
         Self::new(Level::Error, message, hint)
     }
 
+    fn about(mut self, topic: Topic) -> Self {
+        self.topic = topic;
+        for further in &mut self.also {
+            further.topic = topic;
+        }
+        self
+    }
+
     fn possible_symptom_of(mut self, traffic: Traffic) -> Self {
         self.symptom_of = Some(traffic);
         self
     }
 
     /// Adds this finding to those of earlier checks, so that one cause has one entry.
-    fn add_to(self, findings: &mut Vec<Self>) {
+    fn add_to(mut self, findings: &mut Vec<Self>) {
         if let Some(traffic) = self.symptom_of
             && let Some(cause) = findings
                 .iter_mut()
                 .find(|earlier| earlier.blocked.contains(&traffic))
         {
-            cause.also.push(self.message);
-            cause.also.extend(self.also);
+            let further = std::mem::take(&mut self.also);
+            cause.also.push(self);
+            cause.also.extend(further);
         } else if self.level != Level::Error || !findings.contains(&self) {
             findings.push(self);
         }
@@ -151,11 +183,7 @@ impl From<ProblemText> for Finding {
             Level::Warning
         };
         Self {
-            also: problem
-                .also
-                .into_iter()
-                .map(|report| report.message)
-                .collect(),
+            also: problem.also.into_iter().map(Self::from).collect(),
             ..Self::new(level, problem.message, problem.hint)
         }
     }
@@ -170,8 +198,8 @@ impl From<Failure> for Finding {
 impl Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:8} {}", self.level, self.message)?;
-        for message in &self.also {
-            write!(f, "\n         also: {message}")?;
+        for further in &self.also {
+            write!(f, "\n         also: {}", further.message)?;
         }
         if self.hint.is_empty() {
             Ok(())

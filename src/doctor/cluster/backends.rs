@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::names::resolve;
-use crate::doctor::{Case, Finding, Level, as_daemon};
+use crate::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
 use chinthe_core::{CheckFailure, CommandFailure, Tracked};
 use chinthe_health::{self as health, trial::Results};
@@ -145,7 +145,9 @@ fn judge(service: &Service, results: &Results) -> Vec<Finding> {
             Finding::warning(message, hint)
         })
     });
-    findings.collect()
+    findings
+        .map(|finding| finding.about(Topic::Backend))
+        .collect()
 }
 
 #[cfg(test)]

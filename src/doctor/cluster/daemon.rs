@@ -1,6 +1,6 @@
 //! What the daemon of this node reports.
 
-use crate::doctor::{Case, Finding, Level, Traffic};
+use crate::doctor::{Case, Finding, Level, Topic, Traffic};
 use chinthe_core::Verdict;
 use chinthe_report::status::{ProblemKind, ProblemText, SubjectKind};
 
@@ -70,7 +70,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         finding.symptom_of = problem
             .reports()
             .find_map(|report| missing_traffic(report, &status.node));
-        findings.push(finding);
+        findings.push(finding.about(Topic::Status));
     }
     findings
 }

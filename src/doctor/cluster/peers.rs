@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::names::resolve;
-use crate::doctor::{Case, Finding, Traffic};
+use crate::doctor::{Case, Finding, Topic, Traffic};
 use chinthe_config::{Endpoint, Secret};
 use chinthe_core::{Advertisement, Incarnation, MemberState, Message};
 use chinthe_peers::PORT;
@@ -189,7 +189,7 @@ impl Peer {
         let one_way = |message: String| Finding {
             blocked: [Traffic::Cluster].into(),
             symptom_of: Some(Traffic::Cluster),
-            ..Finding::error(message, open_firewall)
+            ..Finding::error(message, open_firewall).about(Topic::Firewall)
         };
         let has_own_name = self
             .advertisement

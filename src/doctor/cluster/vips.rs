@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::vrrp::{is_running, migration_hint};
-use crate::doctor::{Case, Finding, Traffic, in_parallel};
+use crate::doctor::{Case, Finding, Topic, Traffic, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
 
@@ -114,9 +114,11 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                 format!("`{name}`: {ip} is used by another machine, {mac}"),
                 hint,
             )
+            .about(Topic::Stranger)
         }
         (None, None, _) if answers => {
             Finding::error(format!("`{name}`: {ip} is used by another machine"), hint)
+                .about(Topic::Stranger)
         }
         _ => Finding::ok(format!("`{name}`: {ip} is free")),
     }
@@ -147,6 +149,7 @@ fn judge_unheld(case: &Case, vip: &Vip, address: &str, interface: &str) -> Findi
                 "another program has added it: remove it from the network configuration or keepalived, then `ip addr del {address} dev {interface}`"
             ),
         )
+        .about(Topic::Stranger)
     } else {
         Finding::error(
             message,

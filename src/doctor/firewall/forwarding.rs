@@ -33,7 +33,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
             failure: Failure::new(missing.reason, missing.hint),
         }),
     }];
-    findings.extend(check_firewall(case, &forwarded));
+    findings.extend(super::about_firewall(check_firewall(case, &forwarded)));
     findings
 }
 

@@ -20,7 +20,7 @@ use self::admission::{Obstacle, drops_all, obstacles};
 use self::commands::{FrontEnds, Tool, list_ports};
 use self::packet::{Answer, Packet, Source};
 use self::ruleset::Ruleset;
-use crate::doctor::{Case, Finding, Level, Traffic, commands_hint};
+use crate::doctor::{Case, Finding, Level, Topic, Traffic, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::paths::addresses_at;
 use chinthe_report::status::Status;
@@ -62,7 +62,14 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             }
         }
     }
+    about_firewall(findings)
+}
+
+fn about_firewall(findings: Vec<Finding>) -> Vec<Finding> {
+    let findings = findings.into_iter();
     findings
+        .map(|finding| finding.about(Topic::Firewall))
+        .collect()
 }
 
 /// The findings for the ports that the node didn't need `before` a reload.

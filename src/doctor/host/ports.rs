@@ -6,7 +6,7 @@ use std::net::{SocketAddr, SocketAddrV4};
 
 use socket2::{Domain, Socket, Type};
 
-use crate::doctor::{Case, Finding};
+use crate::doctor::{Case, Finding, Topic};
 use chinthe_node::trial::{PortState, PortUse, try_ports};
 use chinthe_privileged::probes::published_ports;
 use chinthe_wire::beacon;
@@ -88,7 +88,8 @@ fn judge(case: &Case, what: &str, address: SocketAddr, state: io::Result<PortSta
                 "`ss -lntup 'sport = :{}'` shows the program",
                 address.port()
             ),
-        ),
+        )
+        .about(Topic::Stranger),
         ErrorKind::PermissionDenied => Finding::skipped(
             format!("port {what}: only root can find out whether it is free"),
             "run this command as root",
