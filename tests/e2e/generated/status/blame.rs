@@ -4,17 +4,15 @@
 //! messages can't tell which side has the fault, so it may name the others.
 
 use chinthe_lab::Machine;
+use chinthe_report::status::{PathError, PathFault, Problem, ProblemText, SubjectKind, Unusable};
 
 use super::cluster::Planned;
 use super::files::POOL_NAME;
-use super::observation::{Finding, Observation, Problem};
+use super::observation::{Finding, Observation, Topic};
 use super::plan::{FIRST_HOLDER, Fault, Limit, Plan, Setup};
 use super::violation::{Violation, Violations};
 use crate::support::alerting::Alert;
 use crate::support::cluster::Cluster;
-
-/// The lab has no such machine or program, so these words mean one of the cluster's own nodes.
-const STRANGERS: [&str; 3] = ["another machine", "another program", "outside the cluster"];
 
 pub(super) fn check(cluster: &Cluster<Planned>, seen: &Observation, found: &mut Violations) {
     for (node, status) in &seen.statuses {
@@ -36,25 +34,81 @@ pub(super) fn check(cluster: &Cluster<Planned>, seen: &Observation, found: &mut 
     }
 }
 
-fn judge_problem(cluster: &Cluster<Planned>, problem: &Problem) -> Option<Violation> {
+fn judge_problem(cluster: &Cluster<Planned>, problem: &ProblemText) -> Option<Violation> {
     let plan = &cluster.plan;
-    // The list of a service's backends says why each one serves no client. That of a backup is no blame.
-    let parts = problem.message.split(", ");
-    let blaming = parts.filter(|part| !(plan.has_backups && part.contains("was not tried")));
-    let message = &blaming.collect::<Vec<_>>().join(", ");
-    if let Some((_, rest)) = message.split_once("firewall") {
-        let owners = named_machines(cluster, rest);
-        let is_right = has_faulty_firewall(plan) && owners.iter().all(|name| plan.is_faulty(name));
+    let details = problem.details.as_ref();
+    let details = details.expect("test and daemon have the same version");
+    if blames_own_firewall(details) {
+        let mut owners = problem.nodes.iter();
+        let is_right = has_faulty_firewall(plan) && owners.all(|name| plan.is_faulty(name));
         return (!is_right).then_some(Violation::StatusBlamesFirewall);
     }
+    let fields = format!("{} {}", problem.subject, blaming_fields(plan, details));
     // Other problems list nodes without blame, such as the candidates for a VIP.
-    let is_about_node = plan.members().contains(&problem.subject.as_str())
-        || problem.kind.starts_with("path_") && !message.contains("backends");
-    let is_from_cut_off_node = problem.nodes.iter().any(|node| is_cut_off(plan, node));
+    let is_about_node = matches!(
+        problem.subject.kind,
+        SubjectKind::Node | SubjectKind::Member
+    ) || is_about_path_to_node(details);
+    // A node that reports another one is only the observer. In a path it is one of the two ends.
+    let suspects = if problem.subject.kind == SubjectKind::Member {
+        fields.clone()
+    } else {
+        format!("{fields} {:?}", problem.nodes)
+    };
     let blames_node =
-        is_about_node && names_only_intact_machines(cluster, message) || names_stranger(message);
-    let is_wrong = blames_node && !is_from_cut_off_node || names_intact_backend(cluster, message);
+        is_about_node && names_only_intact_machines(cluster, &suspects) || blames_stranger(details);
+    let is_from_cut_off_node = problem.nodes.iter().any(|node| is_cut_off(plan, node));
+    let is_wrong = blames_node && !is_from_cut_off_node || names_intact_backend(cluster, &fields);
     is_wrong.then_some(Violation::StatusBlamesMachine)
+}
+
+/// The values of a problem's fields, in which the test looks for the names and addresses of machines.
+fn blaming_fields(plan: &Plan, problem: &Problem) -> String {
+    let Problem::ServiceWithoutBackend { backends, .. } = problem else {
+        return format!("{problem:?}");
+    };
+    // The list of a service's backends says why each one serves no client. That of a backup is no blame.
+    let mut blamed = backends.shown().to_vec();
+    blamed.retain(|(_, why)| !(plan.has_backups && *why == Unusable::NotTried));
+    format!("{blamed:?}")
+}
+
+/// Whether the problem is about the firewall of the nodes that report it.
+fn blames_own_firewall(problem: &Problem) -> bool {
+    matches!(
+        problem,
+        Problem::PathFails {
+            fault: PathFault::Firewall { .. }
+        } | Problem::ForwardingBlocked { .. }
+            | Problem::ForwardingUncertain { .. }
+            | Problem::DrainingBlocked {}
+    )
+}
+
+fn is_about_path_to_node(problem: &Problem) -> bool {
+    match problem {
+        Problem::PathFails {
+            fault: PathFault::Check { error, .. },
+        } => !matches!(error, PathError::NoBackend | PathError::Lossy),
+        Problem::PathFails { .. }
+        | Problem::PathAvoided { .. }
+        | Problem::PathCheckBlocked { .. } => true,
+        _ => false,
+    }
+}
+
+/// The lab has no other machine or program, so such a problem means one of the cluster's own nodes.
+fn blames_stranger(problem: &Problem) -> bool {
+    matches!(
+        problem,
+        Problem::VipUsedElsewhere { .. }
+            | Problem::VipAddressAdded { .. }
+            | Problem::ForwardingOverridden { .. }
+            | Problem::VipWithoutHolder {
+                is_address_answered: true,
+                ..
+            }
+    )
 }
 
 fn alert_blames_intact_machine(cluster: &Cluster<Planned>, alert: &Alert) -> bool {
@@ -71,27 +125,29 @@ fn alert_blames_intact_machine(cluster: &Cluster<Planned>, alert: &Alert) -> boo
 fn judge_finding(cluster: &Cluster<Planned>, finding: &Finding) -> Option<Violation> {
     let plan = &cluster.plan;
     let message = &finding.message;
-    // These findings repeat the status.
-    if message.starts_with("the daemon reports") || is_cut_off(plan, finding.node) {
+    if is_cut_off(plan, finding.node) {
         return None;
     }
-    let names_firewall = message.contains("firewall")
-        || message.contains("block")
-        || finding.is_error && finding.hint.contains("open 7780");
-    if names_firewall {
-        let mut owners = named_machines(cluster, message);
-        owners.push(finding.node);
-        let is_right = has_faulty_firewall(plan) && owners.iter().any(|name| plan.is_faulty(name));
-        return (!is_right).then_some(Violation::DoctorBlamesFirewall);
-    }
-    // The path of a node's file contains the node's name.
-    let about_others = message.replace(finding.node, "");
     let lacks_routes = plan.has(&[Fault::BackendsUnreachable]) && plan.is_faulty(finding.node);
-    let is_about_lost_backend = lacks_routes && message.starts_with("backend ");
-    let is_wrong = !is_about_lost_backend && names_only_intact_machines(cluster, &about_others)
-        || names_intact_backend(cluster, message)
-        || names_stranger(message)
-        || names_stranger(&finding.hint);
+    let is_wrong = match finding.topic {
+        // `judge_problem` sees these in the status.
+        Topic::Status => false,
+        Topic::Firewall => {
+            let mut owners = named_machines(cluster, message);
+            owners.push(finding.node);
+            let is_right =
+                has_faulty_firewall(plan) && owners.iter().any(|name| plan.is_faulty(name));
+            return (!is_right).then_some(Violation::DoctorBlamesFirewall);
+        }
+        Topic::Stranger => true,
+        Topic::Backend if lacks_routes => false,
+        Topic::Backend | Topic::Other => {
+            // The path of a node's file contains the node's name.
+            let about_others = message.replace(finding.node, "");
+            names_only_intact_machines(cluster, &about_others)
+                || names_intact_backend(cluster, message)
+        }
+    };
     is_wrong.then_some(Violation::DoctorBlamesMachine)
 }
 
@@ -101,10 +157,6 @@ fn has_faulty_firewall(plan: &Plan) -> bool {
 
 fn is_cut_off(plan: &Plan, node: &str) -> bool {
     plan.has(&[Fault::ClusterPortClosed]) && plan.is_faulty(node)
-}
-
-fn names_stranger(text: &str) -> bool {
-    STRANGERS.iter().any(|words| text.contains(words))
 }
 
 fn names_only_intact_machines(cluster: &Cluster<Planned>, text: &str) -> bool {

@@ -100,7 +100,7 @@ pub(super) fn check(plan: &Plan, seen: &Observation, moves: usize, found: &mut V
         .collect();
     reports.extend(seen.findings.iter().map(|finding| finding.message.clone()));
     for status in seen.statuses.values() {
-        reports.push(status.first_line_without_holders());
+        reports.extend(status.outages.iter().cloned());
         reports.extend(
             status
                 .problems

@@ -1,6 +1,9 @@
 //! The status beside the wire: a seed gives a cluster and a lasting fault, and the test compares what
 //! clients get with what `status`, `doctor` and the alert rules report.
 //!
+//! The test reads the typed fields of the reports. In their messages it only looks for the names and
+//! addresses that it has configured, so another wording turns no property off.
+//!
 //! A rule is *true* if it would fire when the present metrics stayed for 20 minutes. The properties:
 //!
 //! 1. If all clients of a port fail, the first line of the status names it, and a critical rule is
@@ -47,9 +50,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use chinthe_lab::{Node, Sandbox, holds_within};
+use chinthe_report::status::ProblemText;
 
 use self::cluster::Planned;
-use self::observation::{Observation, Problem, Status};
+use self::observation::{Observation, Status};
 use self::plan::{FIRST_HOLDER, Plan};
 use self::violation::{Violation, Violations};
 use self::wire::Wire;
@@ -83,7 +87,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(1500);
 /// The state before the fault.
 struct Baseline {
     /// The notes of all nodes.
-    notes: Vec<Problem>,
+    notes: Vec<ProblemText>,
     takeovers: usize,
     second_takeovers: usize,
     taken_at: Instant,

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::Instant;
 
 use chinthe_lab::{Lab, Node, Tally};
+use chinthe_report::status::{self, Problem, ProblemKind, ProblemText};
 use serde::Deserialize;
 
 use super::cluster::Planned;
@@ -15,34 +16,48 @@ use super::plan::Fault;
 use super::wire::{Fate, Results, Route, Wire, find_holders};
 use crate::support::alerting::{Alert, lasting_alerts, scrape};
 use crate::support::cluster::Cluster;
-use crate::support::problems::reports;
 use crate::support::program::{Program, WELL_OR_DEGRADED};
-
-/// A problem or a note, as in `status --json`.
-#[derive(Deserialize, PartialEq, Eq)]
-pub(super) struct Problem {
-    pub(super) kind: String,
-    pub(super) subject: String,
-    pub(super) message: String,
-    /// The nodes that report the problem.
-    #[serde(default)]
-    pub(super) nodes: Vec<String>,
-}
 
 pub(super) struct Status {
     pub(super) exits_with_0: bool,
     pub(super) text: String,
-    pub(super) problems: Vec<Problem>,
+    /// The problems and notes, each followed by the further reports of its cause.
+    pub(super) problems: Vec<ProblemText>,
+    /// The names of the services, local ports and checks that have an outage, and of the VIPs that
+    /// have no holder or such a port or check.
+    pub(super) outages: BTreeSet<String>,
 }
 
-/// An error or a warning of `doctor`.
-#[derive(Debug)]
+/// A finding of `doctor --json`.
+#[derive(Debug, Deserialize)]
 pub(super) struct Finding {
     /// The node on which `doctor` ran.
+    #[serde(skip)]
     pub(super) node: &'static str,
-    pub(super) is_error: bool,
+    pub(super) level: Level,
+    pub(super) topic: Topic,
     pub(super) message: String,
-    pub(super) hint: String,
+    also: Vec<Finding>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Level {
+    Ok,
+    Skipped,
+    Note,
+    Warning,
+    Error,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Topic {
+    Firewall,
+    Stranger,
+    Backend,
+    Status,
+    Other,
 }
 
 pub(super) struct Observation {
@@ -55,6 +70,7 @@ pub(super) struct Observation {
     pub(super) holders: BTreeSet<String>,
     /// The status of each node that runs.
     pub(super) statuses: BTreeMap<&'static str, Status>,
+    /// The errors and warnings of `doctor`, each followed by the further findings of its cause.
     pub(super) findings: Vec<Finding>,
     pub(super) alerts: BTreeSet<Alert>,
 }
@@ -66,14 +82,18 @@ impl Status {
             .command()
             .args(["status", "--json"])
             .exit_with(WELL_OR_DEGRADED)?;
-        let json: serde_json::Value = serde_json::from_str(&json)?;
-        let mut problems: Vec<Problem> = serde_json::from_value(reports(&json).into())?;
+        let status: status::Status = serde_json::from_str(&json)?;
+        let mut problems: Vec<_> = status.reports().cloned().collect();
         // This note is about the load of the machine that runs the test.
-        problems.retain(|problem| problem.kind != "node_late");
+        problems.retain(|problem| problem.kind != ProblemKind::NodeLate);
+        for problem in &mut problems {
+            problem.also.clear();
+        }
         Ok(Self {
             exits_with_0: output.status.success(),
             text: String::from_utf8(output.stdout)?,
             problems,
+            outages: find_outages(&status),
         })
     }
 
@@ -81,19 +101,29 @@ impl Status {
         self.exits_with_0 && self.problems.is_empty()
     }
 
-    /// The first line without its parts of the form "`ha1` holds `vi_1`, `vi_2`".
-    pub(super) fn first_line_without_holders(&self) -> String {
-        let parts = self.first_line().split_inclusive(['.', ';']);
-        let names_holder = |part: &str| {
-            part.split_once("` holds ")
-                .is_some_and(|(_, vips)| vips.split(' ').all(|word| word.starts_with("`vi_")))
-        };
-        parts.filter(|part| !names_holder(part)).collect()
-    }
-
     pub(super) fn first_line(&self) -> &str {
         self.text.lines().next().unwrap_or_default()
     }
+}
+
+fn find_outages(status: &status::Status) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for service in &status.services {
+        if service.outage.is_some() {
+            names.insert(service.name.clone());
+        }
+    }
+    for vip in &status.vips {
+        for name in vip.outages.keys() {
+            names.extend([name.clone(), vip.name.clone()]);
+        }
+    }
+    for problem in status.reports() {
+        if let Some(Problem::VipWithoutHolder { vip, .. }) = &problem.details {
+            names.insert(vip.clone());
+        }
+    }
+    names
 }
 
 impl Observation {
@@ -194,40 +224,27 @@ fn run_doctors_on(
         let node = cluster.lab.node(name)?;
         let mut doctor = node.command();
         doctor
-            .args(["doctor", "--node", name, "--config"])
+            .args(["doctor", "--json", "--node", name, "--config"])
             .arg(node.config());
         doctors.push((name, thread::spawn(move || doctor.exit_with(&[0, 1]))));
     }
     let mut findings = Vec::new();
     for (name, doctor) in doctors {
         let output = doctor.join().expect("a command doesn't panic")?;
-        // Indented lines continue a finding.
-        let output = output.replace("\n ", " ");
-        findings.extend(output.lines().flat_map(|line| parse_findings(name, line)));
+        // Warnings about the file go to standard error, which follows the JSON.
+        let json = output.lines().next().unwrap_or_default();
+        for mut finding in serde_json::from_str::<Vec<Finding>>(json)? {
+            if finding.level < Level::Warning {
+                continue;
+            }
+            let further = std::mem::take(&mut finding.also);
+            for finding in [finding].into_iter().chain(further) {
+                findings.push(Finding {
+                    node: name,
+                    ..finding
+                });
+            }
+        }
     }
     Ok(findings)
-}
-
-/// An error or a warning, and then each of its `also` lines.
-fn parse_findings(node: &'static str, line: &str) -> Vec<Finding> {
-    let Some((level @ ("error" | "warning"), text)) = line.split_once([' ', ':']) else {
-        return Vec::new();
-    };
-    let (messages, mut hint) = text.split_once("hint: ").unwrap_or((text, ""));
-    // The daemon's reports come last, and stay together.
-    let (own, of_daemon) = messages.split_at(
-        messages
-            .find("the daemon reports")
-            .unwrap_or(messages.len()),
-    );
-    let messages = own.split("also: ").chain([of_daemon]).map(str::trim);
-    messages
-        .filter(|message| !message.is_empty())
-        .map(|message| Finding {
-            node,
-            is_error: level == "error",
-            message: message.into(),
-            hint: std::mem::take(&mut hint).into(),
-        })
-        .collect()
 }

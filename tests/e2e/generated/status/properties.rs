@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use chinthe_lab::ExchangeFailure;
+use chinthe_report::status::{ProblemText, local_port_name};
 
 use super::bystander;
 use super::files::{PROGRAM_NAME, VIP_NAME};
-use super::observation::{Observation, Problem};
+use super::observation::{Level, Observation, Status};
 use super::plan::{FIRST_HOLDER, Fault, Limit, Place, Plan, Setup};
 use super::violation::{Violation, Violations};
 use super::wire::{Fate, is_served};
@@ -37,9 +38,7 @@ pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violati
         }
         for (node, status) in &seen.statuses {
             let line = status.first_line();
-            if status.exits_with_0
-                || !names_outage(&status.first_line_without_holders(), destination.port())
-            {
+            if status.exits_with_0 || !names_outage(status, destination.port()) {
                 found.insert(
                     Violation::OutageNotInFirstLine,
                     format!("{outage}; {node}: {line}"),
@@ -49,11 +48,11 @@ pub(super) fn check_outages(plan: &Plan, seen: &Observation, found: &mut Violati
     }
 }
 
-/// Whether a line names the port, its program or its VIP.
-fn names_outage(line: &str, port: u16) -> bool {
-    [PROGRAM_NAME, VIP_NAME, &port.to_string()]
+/// Whether the port, its program or its VIP has an outage in the JSON, and is in the first line.
+fn names_outage(status: &Status, port: u16) -> bool {
+    [PROGRAM_NAME, VIP_NAME, &local_port_name(port)]
         .iter()
-        .any(|name| line.contains(name))
+        .any(|name| status.outages.contains(*name) && status.first_line().contains(name))
 }
 
 /// Property 2.
@@ -82,7 +81,11 @@ pub(super) fn check_false_alarms(plan: &Plan, seen: &Observation, found: &mut Vi
     if let Some(status) = seen.statuses.values().find(|status| !status.exits_with_0) {
         found.insert(Violation::ErrorWithoutFault, status.first_line().into());
     }
-    if let Some(finding) = seen.findings.iter().find(|finding| finding.is_error) {
+    if let Some(finding) = seen
+        .findings
+        .iter()
+        .find(|finding| finding.level == Level::Error)
+    {
         found.insert(Violation::ErrorWithoutFault, format!("{finding:?}"));
     }
 }
@@ -91,7 +94,7 @@ pub(super) fn check_false_alarms(plan: &Plan, seen: &Observation, found: &mut Vi
 pub(super) fn check_omissions(
     plan: &Plan,
     seen: &Observation,
-    usual_notes: &[Problem],
+    usual_notes: &[ProblemText],
     found: &mut Violations,
 ) {
     // A standby with full backends matters only if it is the next holder. The properties 5 and 6 test that.
