@@ -121,10 +121,13 @@ Examples:
   chinthe explain
   chinthe explain vi_1")]
     Explain(ExplainArguments),
-    /// Show the latest events of a node
+    /// Show the latest events of all nodes
     #[command(after_help = "\
+Each line has the nodes that report the event. All times are on the clock of the node that answers.
+
 Examples:
   chinthe events --follow
+  chinthe events --node ha1
   chinthe events --since 1h --json")]
     Events(EventsArguments),
     /// Send no new connections to a backend, or move all VIPs away from a node
@@ -487,7 +490,10 @@ pub(super) struct EventsArguments {
     /// Only events of the last `30m` or `1h`, or from a time such as `2026-11-22T10:00:00Z`
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     pub(super) since: Option<jiff::Timestamp>,
-    /// Print each event as a JSON object, with all its fields
+    /// Only the events of this node
+    #[arg(long, value_name = "NODE")]
+    pub(super) node: Option<String>,
+    /// Print each event as a JSON object, with its node and all its fields
     #[arg(long)]
     pub(super) json: bool,
     #[command(flatten)]

@@ -1,74 +1,169 @@
-//! `chinthe events`: the latest events of a node, and with `--follow` all new ones.
+//! `chinthe events`: the latest events of the cluster, and with `--follow` all new ones.
 
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::{Duration, Instant};
 
 use super::admin_target;
 use super::arguments::EventsArguments;
 use super::output::{print, print_error, print_if_open};
 use super::terminal::Screen;
-use chinthe_config::ErrorReport;
-use chinthe_report::admin::{ServerAddress, StoredEvent, fetch_events, follow_events};
-use chinthe_report::telemetry::Record;
+use chinthe_config::{ErrorReport, Failure};
+use chinthe_report::admin::{
+    EventList, ServerAddress, StoredEvent, VersionVector, fetch_events, follow_events,
+};
+use chinthe_report::telemetry::{Record, timeline};
 
 /// The pause before connecting again.
 const RETRY: Duration = Duration::from_secs(1);
+/// `--follow` prints events when no further one has arrived for this time. A cause can arrive after
+/// its effect, and the nodes report a backend one after the other.
+const QUIET_TIME: Duration = Duration::from_secs(1);
+/// `--follow` delays no event for much longer than this.
+const LONGEST_DELAY: Duration = Duration::from_secs(2);
+/// How many followed events can wait for a slow reader of the output.
+const QUEUE_EVENTS: usize = 1024;
 
 pub(super) fn run(arguments: &EventsArguments) -> Result<(), ErrorReport> {
     let target = admin_target::target(&arguments.target)?;
-    if arguments.follow {
-        return follow(&target, arguments);
+    let mut list = fetch_events(&target)?;
+    check_nodes(&list, arguments.node.as_deref())?;
+    let stored = std::mem::take(&mut list.events);
+    let last_id = stored.iter().map(|event| event.id).max();
+    let mut printer = Printer {
+        arguments,
+        list,
+        printed: VersionVector::new(),
+    };
+    let mut text = printer.text(stored);
+    if !arguments.follow {
+        return print(&text);
     }
-    let events = fetch_events(&target)?.events;
-    let text: String = events
-        .into_iter()
-        .filter_map(|event| line(&event, arguments))
-        .collect();
-    print(&text)
+    let (sender, events) = sync_channel(QUEUE_EVENTS);
+    std::thread::spawn(move || follow(&target, last_id.unwrap_or(0), &sender));
+    while print_if_open(&text)?
+        && let Some(batch) = next_batch(&events)
+    {
+        text = printer.text(batch);
+    }
+    Ok(())
 }
 
-/// Prints events until the reader closes the pipe. Connects again after an error, unless no event
-/// has arrived before.
-fn follow(target: &ServerAddress, arguments: &EventsArguments) -> Result<(), ErrorReport> {
-    let mut last_id = 0;
+/// Fails if the node of `--node` is unknown. Prints a note about the nodes whose events are missing.
+fn check_nodes(list: &EventList, selected: Option<&str>) -> Result<(), Failure> {
+    let asked = &list.node;
+    if list.nodes.is_empty() {
+        print_error(&format!(
+            "note: `{asked}` runs an older version, which has only its own events\n"
+        ));
+        return Ok(());
+    }
+    if let Some(name) = selected
+        && !list.nodes.iter().any(|node| node == name)
+    {
+        return Err(Failure::new(
+            format!("the cluster has no node `{name}`"),
+            format!("its nodes are {}", list.nodes.join(", ")),
+        ));
+    }
+    let mut missing = list.nodes.clone();
+    missing.retain(|node| selected.is_none_or(|name| name == node));
+    missing.retain(|node| {
+        list.events
+            .iter()
+            .all(|event| event.fields.get("node").is_none_or(|name| name != node))
+    });
+    if !missing.is_empty() {
+        print_error(&format!(
+            "note: `{asked}` has no events of {}. A node sends none if it is unreachable or runs version 0.6.0\n",
+            missing.join(", ")
+        ));
+    }
+    Ok(())
+}
+
+/// Passes on the events with an id above `last_id`, and connects again after an error.
+fn follow(target: &ServerAddress, mut last_id: u64, events: &SyncSender<StoredEvent>) {
     let mut reported = false;
-    loop {
-        let result = follow_events(target, last_id, |event| {
-            last_id = event.id;
-            reported = false;
-            match line(&event, arguments).map_or(Ok(true), |line| print_if_open(&line)) {
-                Ok(true) => ControlFlow::Continue(()),
-                Ok(false) | Err(_) => ControlFlow::Break(()),
-            }
-        });
-        match result {
-            Ok(()) => return Ok(()),
-            Err(error) if last_id == 0 => return Err(error.into()),
-            Err(error) => {
-                if !reported {
-                    print_error(&format!("note: {error}; trying again\n"));
-                    reported = true;
-                }
-                std::thread::park_timeout(RETRY);
+    while let Err(error) = follow_events(target, last_id, |event| {
+        last_id = event.id;
+        reported = false;
+        match events.send(event) {
+            Ok(()) => ControlFlow::Continue(()),
+            Err(_) => ControlFlow::Break(()),
+        }
+    }) {
+        if !reported {
+            print_error(&format!("note: {error}; trying again\n"));
+            reported = true;
+        }
+        std::thread::park_timeout(RETRY);
+    }
+}
+
+/// Waits for an event, and for those that follow it closely.
+fn next_batch(events: &Receiver<StoredEvent>) -> Option<Vec<StoredEvent>> {
+    let mut batch = vec![events.recv().ok()?];
+    let began_at = Instant::now();
+    while began_at.elapsed() < LONGEST_DELAY
+        && let Ok(event) = events.recv_timeout(QUIET_TIME)
+    {
+        batch.push(event);
+    }
+    Some(batch)
+}
+
+struct Printer<'a> {
+    arguments: &'a EventsArguments,
+    /// The first reply of the node, without its events.
+    list: EventList,
+    /// The events that were printed. A node that restarts gets them again from the others, and gives
+    /// them new ids.
+    printed: VersionVector,
+}
+
+impl Printer<'_> {
+    /// The selected events in the order of time, as JSON or as sentences.
+    fn text(&mut self, events: Vec<StoredEvent>) -> String {
+        let mut selected = Vec::new();
+        for mut event in events {
+            // A daemon of version 0.6.0 doesn't name itself in its events.
+            let node = event.fields.entry("node");
+            node.or_insert_with(|| self.list.node.as_str().into());
+            if let Some(record) = Record::read(event.fields.clone())
+                && self.is_selected(&record)
+                && self.mark_printed(&record)
+            {
+                selected.push((record, event));
             }
         }
+        selected.sort_by_key(|(record, _)| record.at);
+        let (records, events): (Vec<_>, Vec<_>) = selected.into_iter().unzip();
+        if self.arguments.json {
+            let json = |event| {
+                serde_json::to_string(event).expect("text and numbers can be written as JSON")
+            };
+            return events.iter().map(|event| json(event) + "\n").collect();
+        }
+        let colour = Screen::of(&std::io::stdout()).has_colour;
+        let lines = timeline::lines(records, &self.list.nodes);
+        lines.iter().map(|line| line.text(colour) + "\n").collect()
     }
-}
 
-/// An event as JSON or as a sentence. `None` if it is too old, or if this version can't read its
-/// format.
-fn line(event: &StoredEvent, arguments: &EventsArguments) -> Option<String> {
-    let record = Record::read(event.fields.clone());
-    if record
-        .as_ref()
-        .zip(arguments.since)
-        .is_some_and(|(record, since)| record.at < since)
-    {
-        return None;
+    fn is_selected(&self, record: &Record) -> bool {
+        let EventsArguments { since, node, .. } = self.arguments;
+        since.is_none_or(|since| record.at >= since)
+            && node.as_ref().is_none_or(|node| node == record.node())
     }
-    if arguments.json {
-        let json = serde_json::to_string(event).expect("text and numbers can be written as JSON");
-        return Some(json + "\n");
+
+    /// Returns false if the event was printed before.
+    fn mark_printed(&mut self, record: &Record) -> bool {
+        let Some((run, sequence)) = record.position() else {
+            return true;
+        };
+        let last = self.printed.entry(run).or_default();
+        let is_new = sequence > *last;
+        *last = sequence.max(*last);
+        is_new
     }
-    Some(record?.short_line(Screen::of(&std::io::stdout()).has_colour) + "\n")
 }

@@ -41,6 +41,7 @@ fn advertisement(name: &str, guard: u8) -> Advertisement {
         config: [0; 8],
         interval: Duration::from_millis(100),
         wall_clock: 0,
+        wall_clock_microseconds: 0,
         leaving: false,
         guard: Incarnation([guard; 16]),
         guard_runs: true,

@@ -36,6 +36,7 @@ const NEWEST_GENERATION: u16 = 11;
 const FILE_GENERATIONS: u16 = 12;
 const STEADY_BACKENDS: u16 = 16;
 const LOST_BACKENDS: u16 = 17;
+const WALL_CLOCK_MICROSECONDS: u16 = 19;
 
 /// The longest name or version in bytes.
 const MAX_TEXT: usize = 63;
@@ -75,6 +76,11 @@ pub fn encode(message: &Message) -> Vec<u8> {
     add_extension(&mut bytes, FILE_GENERATIONS, file_generations);
     add_extension(&mut bytes, STEADY_BACKENDS, steady_backends);
     add_extension(&mut bytes, LOST_BACKENDS, lost_backends);
+    add_extension(
+        &mut bytes,
+        WALL_CLOCK_MICROSECONDS,
+        &advertisement.wall_clock_microseconds,
+    );
     bytes
 }
 
@@ -88,12 +94,12 @@ fn add_extension<T: Serialize + Default + PartialEq>(bytes: &mut Vec<u8>, tag: u
     }
 }
 
-fn read_extensions(mut bytes: &[u8]) -> Result<Extension, Reject> {
+fn read_extensions(mut bytes: &[u8], advertisement: &mut Advertisement) -> Result<(), Reject> {
     /// A value that only a later version can read counts as missing.
     fn read<T: DeserializeOwned + Default>(value: &[u8]) -> T {
         postcard::from_bytes(value).unwrap_or_default()
     }
-    let mut extension = Extension::default();
+    let extension = &mut advertisement.extension;
     while !bytes.is_empty() {
         let ((tag, value), rest) =
             postcard::take_from_bytes(bytes).map_err(|_| Reject::Malformed)?;
@@ -107,11 +113,12 @@ fn read_extensions(mut bytes: &[u8]) -> Result<Extension, Reject> {
             FILE_GENERATIONS => extension.file_generations = read(value),
             STEADY_BACKENDS => extension.steady_backends = read(value),
             LOST_BACKENDS => extension.lost_backends = read(value),
+            WALL_CLOCK_MICROSECONDS => advertisement.wall_clock_microseconds = read(value),
             _unknown => {}
         }
         bytes = rest;
     }
-    Ok(extension)
+    Ok(())
 }
 
 /// The bytes of a body that follow its version.
@@ -130,7 +137,7 @@ pub fn decode(body: &[u8]) -> Result<Message, Reject> {
     let ((entries, mut message), rest) = parts.map_err(|_| Reject::Malformed)?;
     if let Message::Advertisement(advertisement) = &mut message {
         advertisement.vips = entries.iter().map(Entry::unpack).collect();
-        advertisement.extension = read_extensions(rest)?;
+        read_extensions(rest, advertisement)?;
         advertisement.hang_timeout = advertisement.hang_timeout.min(LONGEST_HANG_TIMEOUT);
         if !is_valid(advertisement) {
             return Err(Reject::Malformed);
@@ -359,6 +366,7 @@ mod tests {
             config: [1, 2, 3, 4, 5, 6, 7, 8],
             interval: Duration::from_millis(100),
             wall_clock: 1_700_000_000_000,
+            wall_clock_microseconds: 0,
             leaving: false,
             guard: Incarnation([9; 16]),
             guard_runs: true,
@@ -564,6 +572,7 @@ mod tests {
         let service = chinthe_core::ServiceId(u64::MAX);
         advertisement.extension.steady_backends.insert(service, 0);
         advertisement.extension.lost_backends.insert(service, 999);
+        advertisement.wall_clock_microseconds = 999;
         advertisement.extension.file_generations = vec![chinthe_core::FileGeneration {
             file: [7; 8],
             generation: 3,

@@ -221,6 +221,7 @@ impl Advertiser {
             interval: self.interval,
             hang_timeout: node.timing.hang_timeout,
             wall_clock: 0,
+            wall_clock_microseconds: 0,
             leaving: node.stop.is_some()
                 && vips.iter().all(|vip| vip.state() == VipState::Initialize),
             guard: self.guard,

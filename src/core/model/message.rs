@@ -114,6 +114,10 @@ pub struct Advertisement {
     /// The time on the sender's wall clock in milliseconds since the epoch. The core has no wall
     /// clock and sets 0; the driver sets the time when it sends the advertisement.
     pub wall_clock: u64,
+    /// The microseconds after `wall_clock`, below 1000. `wire` encodes them with the extensions. They
+    /// are no field of [`Extension`], because a change of that makes the recipient decide again.
+    #[serde(skip)]
+    pub wall_clock_microseconds: u16,
     /// The sender is stopping. This is its last advertisement.
     pub leaving: bool,
     /// The incarnation of the sender's guard, which may resign on the sender's behalf.

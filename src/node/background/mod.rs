@@ -1,4 +1,4 @@
-//! The background thread: the admin server, the search for problems, signals, reading the
+//! The background thread: the admin server, the search for problems, the timeline, signals, reading the
 //! configuration again, and resolving the seeds' names.
 //!
 //! The driver never waits for this thread.
@@ -86,7 +86,7 @@ pub(super) struct Tasks {
     pub(super) restored: Option<FilesDigest>,
     pub(super) admin: admin::Listeners,
     pub(super) sources: admin::Sources,
-    pub(super) store_events: Pin<Box<dyn Future<Output = ()> + Send>>,
+    pub(super) exchange_events: Pin<Box<dyn Future<Output = ()> + Send>>,
     pub(super) observer: Arc<Observer>,
     /// Receives each new summary of the status, for the status line of systemd.
     pub(super) summaries: watch::Sender<Summary>,
@@ -119,7 +119,7 @@ impl Background {
                     let cluster_reload = ClusterReload::new(&reloads);
                     let all = async {
                         tokio::join!(
-                            tasks.store_events,
+                            tasks.exchange_events,
                             serve_admin(tasks.admin, tasks.sources),
                             tasks.observer.report(tasks.summaries, |values| inbox
                                 .send(Notification::Publish(values))),

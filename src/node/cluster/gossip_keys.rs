@@ -12,6 +12,7 @@
 //! | `off/N` | the roster's records of absent nodes |
 //! | `orph` | the stamps of the overrides whose target this node doesn't have |
 //! | `t0` | when the cluster started |
+//! | `ev` | a fingerprint of the events that this node has; a node without this key exchanges none |
 //! | `pb/N` | a [`Problem`] that only this node may see |
 //! | `rl` | this node's request in a reload of all nodes |
 //! | `out` | the nodes that this request leaves out |
@@ -52,6 +53,7 @@ const ABSENT: &str = "off/";
 const ORPHANED: &str = "orph";
 const RELOAD_ANSWER: &str = "rl/";
 const CLUSTER_START: &str = "t0";
+const EVENTS: &str = "ev";
 const LEFT_OUT: &str = "out";
 const RELOAD: &str = "rl";
 const OVERRIDE: &str = "adm/";
@@ -195,6 +197,16 @@ pub(crate) fn cluster_start_value(started: u64) -> (String, String) {
 /// The time of the cluster's start that another node has published with [`cluster_start_value`].
 pub(crate) fn cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
     read(values, CLUSTER_START)
+}
+
+/// The gossip key and value for the fingerprint of this node's events.
+pub(crate) fn events_value(fingerprint: u64) -> (String, String) {
+    (EVENTS.into(), write(&fingerprint))
+}
+
+/// The fingerprint that another node has published with [`events_value`].
+pub(crate) fn events_fingerprint(values: &BTreeMap<String, String>) -> Option<u64> {
+    read(values, EVENTS)
 }
 
 /// A value as JSON. Gossip accepts only ASCII, so other characters are replaced.

@@ -2,6 +2,7 @@
 //! migration.
 
 pub(crate) mod adoption;
+pub(crate) mod clock_offsets;
 pub(crate) mod connections;
 pub(crate) mod gossip_keys;
 pub(crate) mod reload_messages;

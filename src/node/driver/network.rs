@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::background::{SeedName, seed_names};
+use crate::cluster::clock_offsets::{ClockOffsets, set_wall_clock};
 use crate::cluster::gossip_keys::{self, Clocks, milliseconds_ahead, wall_clock};
 use crate::cluster::reload_messages::Requests;
 use crate::cluster::roster::own_admin_address;
@@ -63,6 +65,7 @@ pub(crate) struct Network {
     published_revision: Option<(u64, u64)>,
     override_slots: gossip_keys::OverrideSlots,
     may_publish_at: Time,
+    clock_offsets: ClockOffsets,
 }
 
 /// The state of the exchange with the peers, which a new daemon inherits in an upgrade.
@@ -100,6 +103,7 @@ impl Network {
             published_revision: None,
             override_slots: gossip_keys::OverrideSlots::default(),
             may_publish_at: Time::ZERO,
+            clock_offsets: ClockOffsets::default(),
         }
     }
 
@@ -168,6 +172,16 @@ impl Network {
                 None => break,
                 Some(Received::Input(channel, input)) => {
                     report.count_messages(channel, "in", 1);
+                    if let Input::Received {
+                        from,
+                        message: Message::Advertisement(advertisement),
+                        age,
+                        ..
+                    } = &input
+                    {
+                        self.clock_offsets
+                            .record(*from, advertisement, *age, Timestamp::now());
+                    }
                     inputs.push(input);
                 }
                 Some(Received::Proven(address)) => {
@@ -202,7 +216,7 @@ impl Network {
         core: &mut Core,
         report: &Reporter,
     ) {
-        advertisement.wall_clock = wall_clock();
+        set_wall_clock(&mut advertisement);
         let (sent, beacons) = self
             .peers
             .advertise(advertisement, core.take_beacon(clock::now()));
@@ -220,7 +234,7 @@ impl Network {
         report: &Reporter,
     ) {
         if let Message::Advertisement(advertisement) = &mut message {
-            advertisement.wall_clock = wall_clock();
+            set_wall_clock(advertisement);
         }
         let Some(address) = core.members().get(to).map(Member::address) else {
             return;
@@ -270,10 +284,21 @@ impl Network {
     ) -> Result<Vec<Input>, Failure> {
         match news {
             gossip::Report::Directory(directory) => {
+                report.events.set_peers(&directory);
                 self.cluster.set_directory(directory);
                 let inputs = self.evaluate_gossip(core, node);
                 report.failovers.cluster_started = self.cluster.started;
                 return Ok(inputs);
+            }
+            gossip::Report::Events {
+                member,
+                from,
+                message,
+            } => {
+                // The events can't be ordered without the offset. A later request gets them again.
+                if let Some(ahead) = self.clock_offsets.ahead(member) {
+                    report.events.receive(from, message, ahead);
+                }
             }
             gossip::Report::NameTaken { address, younger } => {
                 Event::PeerNameTaken {

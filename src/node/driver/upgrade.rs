@@ -22,6 +22,7 @@ use crate::upgrade::{
 };
 use chinthe_config::{ErrorReport, Failure, Transport};
 use chinthe_core::{Cause, Input, SavedState, VipId};
+use chinthe_peers::gossip::Directory;
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Role;
 use chinthe_privileged::launcher::files::FilesDigest;
@@ -229,6 +230,8 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason
     driver.services.proxy.set_forwarded(Forwarded::default());
     let reported = driver.services.proxy.counters();
     drop(driver.network.gossip);
+    // Only the new daemon may send on the channel of gossip from now on.
+    driver.report.events.set_peers(&Directory::default());
     let running = new.link.receive(clock::now() + PREPARE_TIMEOUT);
     driver.services.proxy.pass_listeners_on();
     if let Ok((

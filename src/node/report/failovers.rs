@@ -18,7 +18,7 @@ use jiff::Timestamp;
 
 use crate::report::snapshot::member_name;
 use chinthe_config::{Config, Identity};
-use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipState};
+use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
 use chinthe_proxy::{ConnectWatch, Proxy};
 use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
 use chinthe_wire::member_id;
@@ -36,7 +36,7 @@ pub(crate) struct FailoverReport {
     /// [`ClusterState::started`](crate::cluster::state::ClusterState::started).
     pub(crate) cluster_started: u64,
     node: Identity,
-    vips: BTreeMap<VipId, Timeline>,
+    vips: BTreeMap<VipId, VipHistory>,
     /// `None` if no collector for traces is configured.
     tracing: Option<Tracing>,
     /// Measures the proxy's connects to backends after this node's latest takeover.
@@ -48,10 +48,12 @@ pub(crate) struct FailoverReport {
 
 /// The latest changes of one VIP.
 #[derive(Default)]
-struct Timeline {
+struct VipHistory {
     name: String,
     /// When the VIP's state on this node last changed.
     state_since: Timestamp,
+    /// This node's effective priority that was last seen while the node was a candidate.
+    priority: Option<u8>,
     /// The holder that was last seen.
     holder: Option<MemberId>,
     /// When this node last saw the VIP get or lose a holder.
@@ -93,13 +95,28 @@ struct Move {
     vacant_since: Option<Time>,
 }
 
-impl Timeline {
+impl VipHistory {
     fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
             state_since: Timestamp::now(),
             holder_since: Timestamp::now(),
             ..Self::default()
+        }
+    }
+
+    /// Reports a change of this node's effective priority. That of a node which is starting or is no
+    /// candidate has no effect, and is not reported.
+    fn report_priority(&mut self, vip: &VipInstance) {
+        if vip.state() == VipState::Initialize {
+            return;
+        }
+        let to = vip.candidacy().effective_priority;
+        if let Some(from) = self.priority.replace(to)
+            && from != to
+        {
+            let vip = vip.name();
+            Event::VipPriority { vip, from, to }.emit();
         }
     }
 
@@ -136,7 +153,7 @@ impl FailoverReport {
             vips: config
                 .vips
                 .iter()
-                .map(|vip| (vip.id, Timeline::new(&vip.name)))
+                .map(|vip| (vip.id, VipHistory::new(&vip.name)))
                 .collect(),
             tracing,
             connects: None,
@@ -144,7 +161,7 @@ impl FailoverReport {
         }
     }
 
-    /// Adds and removes timelines to match the VIPs of a reloaded configuration.
+    /// Adds and removes histories to match the VIPs of a reloaded configuration.
     pub(crate) fn reload(&mut self, config: &Config) {
         let mut before = std::mem::take(&mut self.vips);
         for vip in &config.vips {
@@ -153,7 +170,7 @@ impl FailoverReport {
                 id,
                 before
                     .remove(&id)
-                    .unwrap_or_else(|| Timeline::new(&vip.name)),
+                    .unwrap_or_else(|| VipHistory::new(&vip.name)),
             );
         }
     }
@@ -233,14 +250,14 @@ impl FailoverReport {
         proxy: &Proxy,
         now: Time,
     ) {
-        let Some(timeline) = self.vips.get_mut(&vip) else {
+        let Some(history) = self.vips.get_mut(&vip) else {
             return;
         };
         let Some(Acquired {
             transition,
             old_holder,
             at,
-        }) = timeline.acquired.take()
+        }) = history.acquired.take()
         else {
             return;
         };
@@ -249,10 +266,10 @@ impl FailoverReport {
         };
         let term = transition.term;
         let announce = now.since(at);
-        let trace = FailoverTrace::of(&self.cluster, self.cluster_started, &timeline.name, term);
+        let trace = FailoverTrace::of(&self.cluster, self.cluster_started, &history.name, term);
         let total = phases.detect + phases.elect + phases.assign + announce;
-        metrics.failover_phase(&timeline.name, "announce", announce, trace);
-        metrics.failover_phase(&timeline.name, "total", total, trace);
+        metrics.failover_phase(&history.name, "announce", announce, trace);
+        metrics.failover_phase(&history.name, "total", total, trace);
         let watch = ConnectWatch::new(proxy);
         self.connects = Some(ConnectsAfterTakeover {
             trace,
@@ -260,19 +277,19 @@ impl FailoverReport {
             watch,
         });
         let trace_id = &trace.trace.to_string();
-        Event::of_takeover(&timeline.name, &transition, phases, announce, trace_id).emit();
+        Event::of_takeover(&history.name, &transition, phases, announce, trace_id).emit();
         if let Some(tracing) = &self.tracing {
             let from = old_holder.map(|id| member_name(core, &self.node, id));
             let takeover = Takeover {
                 cluster_started: self.cluster_started,
-                vip: &timeline.name,
+                vip: &history.name,
                 term,
                 from: from.as_deref(),
                 to: Some(&self.node.name),
             };
             tracing.failover(&takeover, &transition, announce);
             let connections = accepted_connections(proxy);
-            timeline.awaited_client = Some(AwaitedClient {
+            history.awaited_client = Some(AwaitedClient {
                 term,
                 since: now,
                 connections,
@@ -280,8 +297,8 @@ impl FailoverReport {
         }
     }
 
-    /// Reports VIPs that have another holder than before. True if there is any.
-    pub(crate) fn report_moves(&mut self, core: &Core, now: Time) -> bool {
+    /// Reports VIPs that have another priority or holder than before. True if any has moved.
+    pub(crate) fn report_decisions(&mut self, core: &Core, now: Time) -> bool {
         if std::mem::replace(&mut self.reported_decisions, core.vip_decisions())
             == core.vip_decisions()
         {
@@ -290,11 +307,12 @@ impl FailoverReport {
         let me = member_id(&self.node.name);
         let mut has_moved = false;
         for vip in core.vips() {
-            let Some(timeline) = self.vips.get_mut(&vip.id()) else {
+            let Some(history) = self.vips.get_mut(&vip.id()) else {
                 continue;
             };
+            history.report_priority(vip);
             let holder = core.holder(vip.id(), now);
-            let Some((moved, holder)) = timeline.update_holder(holder, now).zip(holder) else {
+            let Some((moved, holder)) = history.update_holder(holder, now).zip(holder) else {
                 continue;
             };
             has_moved = true;
@@ -346,7 +364,7 @@ impl FailoverReport {
         now: Time,
     ) {
         if let Some(tracing) = &self.tracing {
-            for Timeline {
+            for VipHistory {
                 name,
                 awaited_client,
                 ..
@@ -470,7 +488,7 @@ mod tests {
 
     #[test]
     fn the_time_of_the_holder_changes_with_the_holder_and_not_otherwise() {
-        let mut vip = Timeline::new("vi_1");
+        let mut vip = VipHistory::new("vi_1");
         let changes = [Some(1), Some(1), Some(2), None, None, Some(2)].map(|holder| {
             vip.holder_since = Timestamp::UNIX_EPOCH;
             vip.update_holder(holder.map(MemberId), at(1));
@@ -483,7 +501,7 @@ mod tests {
     fn a_vip_moves_when_another_holder_is_seen_and_not_while_it_is_vacant() {
         let ha1 = Some(MemberId(1));
         let ha2 = Some(MemberId(2));
-        let mut vip = Timeline::new("vi_1");
+        let mut vip = VipHistory::new("vi_1");
         assert_eq!(
             vip.update_holder(ha1, at(1)),
             Some(Move {

@@ -2,7 +2,6 @@
 
 mod closed_ports;
 pub(crate) mod decision_log;
-pub(crate) mod event_history;
 mod explanation;
 pub(crate) mod failovers;
 pub(crate) mod incidents;
@@ -14,6 +13,7 @@ pub(crate) mod publisher;
 pub(crate) mod snapshot;
 pub(crate) mod systemd;
 mod throttle;
+pub(crate) mod timeline;
 mod traffic;
 
 pub(crate) use self::explanation::describe_faults;
@@ -26,13 +26,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use self::event_history::EventHistory;
 use self::failovers::FailoverReport;
 use self::incidents::Incidents;
 use self::publisher::StatusPublisher;
 use self::snapshot::{Snapshot, VipFacts};
 use self::systemd::Systemd;
 use self::throttle::Throttle;
+use self::timeline::Timeline;
 use crate::cluster::gossip_keys::wall_clock;
 use crate::cluster::state::ClusterState;
 use crate::guard_supervisor::GuardSupervisor;
@@ -53,7 +53,7 @@ use chinthe_wire::{member_id, seal};
 /// Turns what happens in the control loop into log lines, metrics, traces and the status.
 pub(crate) struct Reporter {
     pub(crate) metrics: Arc<Metrics>,
-    pub(crate) events: EventHistory,
+    pub(crate) events: Timeline,
     pub(crate) throttle: Throttle,
     pub(crate) incidents: Incidents,
     pub(crate) failovers: FailoverReport,
@@ -78,7 +78,7 @@ impl Reporter {
     pub(crate) fn start(
         node: &Node,
         metrics: Metrics,
-        events: EventHistory,
+        events: Timeline,
         tracing: Option<Tracing>,
         summaries: watch::Receiver<Summary>,
     ) -> io::Result<Self> {
@@ -136,7 +136,7 @@ impl Reporter {
         is_stopping: bool,
     ) {
         let now = clock::now();
-        if self.failovers.report_moves(core, now) {
+        if self.failovers.report_decisions(core, now) {
             self.status.request(None);
         }
         self.failovers

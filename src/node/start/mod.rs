@@ -23,8 +23,8 @@ use crate::driver::upgrade::Inheritance;
 use crate::driver::{Driver, DriverExit};
 use crate::report::Reporter;
 use crate::report::decision_log::DecisionLog;
-use crate::report::event_history::EventHistory;
 use crate::report::observer::Observer;
+use crate::report::timeline::Timeline;
 use crate::services::forwarding::Forwarding;
 use crate::services::listeners::ProxyListeners;
 use crate::services::{Services, connection_log};
@@ -290,19 +290,26 @@ fn assemble(
     let sender = inbox_sender.clone();
     let report = Arc::new(move |news| sender.send(Notification::Gossip(news)));
     let gossip = Gossip::start(gossip, peers.gossip_sender(), report)?;
+    let sender = inbox_sender.clone();
+    let publish = move |value| sender.send(Notification::Publish(vec![value]));
+    let (timeline, exchange_events) = Timeline::new(
+        identity.name.clone(),
+        events,
+        gossip.event_sender(),
+        publish,
+    );
     let network = Network::new(peers, gossip, &node, options.node.is_some());
 
     let sender = inbox_sender.clone();
     let report = Arc::new(move |report| sender.send(Notification::Health(report)));
     let health = Health::new(HealthChecks::start(report)?, config);
 
-    let (history, store_events) = EventHistory::new(events);
     let metrics = Metrics::new(config, &config::hex(&digest));
     let summaries = watch::Sender::default();
     let report = Reporter::start(
         &node,
         metrics,
-        history,
+        timeline,
         tracing.clone(),
         summaries.subscribe(),
     )?;
@@ -331,7 +338,7 @@ fn assemble(
             token,
             names,
         },
-        store_events: Box::pin(store_events),
+        exchange_events: Box::pin(exchange_events),
         observer,
         summaries,
         seed_names: network.seed_names.subscribe(),

@@ -15,6 +15,8 @@ use zstd::bulk::{Compressor, Decompressor};
 
 /// The magic number and the protocol version that a message starts with.
 const HEADER: [u8; 3] = [0x53, 0xb0, 0];
+/// The first byte of a message of the timeline. chitchat's messages start with zstd's magic number.
+const EVENTS: u8 = 1;
 /// In bytes, before the compression. chitchat limits a message to about the size of a datagram.
 const MAX_MESSAGE: usize = 1 << 16;
 /// How many compressed blocks a message can have. chitchat starts a new block after 16 KiB, so a
@@ -154,6 +156,16 @@ fn split_at_digest(message: &[u8]) -> Option<SplitMessage<'_>> {
         count,
         rest,
     })
+}
+
+/// Encodes a message of the timeline. `None` if there is no memory for the compression.
+pub(super) fn encode_events(message: &[u8]) -> Option<Vec<u8>> {
+    Some([vec![EVENTS], compress(message)?].concat())
+}
+
+/// `None` if the bytes are not a message of the timeline.
+pub(super) fn decode_events(bytes: &[u8]) -> Option<Vec<u8>> {
+    decompress(bytes.strip_prefix(&[EVENTS])?)
 }
 
 fn compress(bytes: &[u8]) -> Option<Vec<u8>> {

@@ -56,9 +56,9 @@ pub const MAX_VALUE_LENGTH: usize = config::MAX_BACKENDS;
 pub(super) const MAX_GENERATION: u64 = 253_402_300_799_999;
 
 /// The keys that nodes publish (`node::gossip_keys`). A key with a slash is a prefix.
-const KEYS: [&str; 16] = [
+const KEYS: [&str; 17] = [
     STATE, "addr", "cfg", "chk", "num", "sec", "off/", "orph", "t0", "out", "rl", "rl/", "h",
-    "adm/", "pb/", "work/",
+    "adm/", "pb/", "work/", "ev",
 ];
 
 pub(super) fn is_valid_key(key: &str) -> bool {

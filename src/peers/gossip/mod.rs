@@ -20,6 +20,8 @@
 //!   and values;
 //! * **speed** (`instance`): changes reach all members within milliseconds instead of the next
 //!   round.
+//!
+//! The messages of the timeline use the same sealed channel, and bypass chitchat: see [`EventSender`].
 
 mod codec;
 mod context;
@@ -40,6 +42,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::identity::Identity;
+use chinthe_core::MemberId;
 use chinthe_wire::seal::{Channel, Reject};
 
 pub use self::codec::fuzz;
@@ -69,6 +72,15 @@ pub(crate) type Reporter = Arc<dyn Fn(Report) + Send + Sync>;
 pub enum Report {
     /// The other nodes or their values have changed. At most every 20 ms.
     Directory(Directory),
+    /// A message of another node's [`EventSender`].
+    Events {
+        /// The sender.
+        member: MemberId,
+        /// The sender's address.
+        from: SocketAddr,
+        /// At most 64 KiB.
+        message: Vec<u8>,
+    },
     /// Another running node has this node's name. Reported once for each address.
     NameTaken {
         /// The address of the other node.
@@ -132,10 +144,31 @@ impl Dropped {
 /// Controls the gossip thread. If it is dropped without [`leave`](Self::leave), the others regard
 /// this node as crashed.
 pub struct Gossip {
+    channel: Arc<SealedChannel>,
     shared: Arc<Shared>,
     inbox: mpsc::Sender<Datagram>,
     address: watch::Sender<SocketAddr>,
     leave: watch::Sender<Option<Duration>>,
+}
+
+/// Sends the messages of the timeline from any thread, also after this node has left. The recipient
+/// gets a [`Report::Events`], unless the message is lost.
+pub struct EventSender {
+    channel: Arc<SealedChannel>,
+    address: watch::Receiver<SocketAddr>,
+}
+
+impl EventSender {
+    /// Sends a message of at most 64 KiB to each recipient. A node of version 0.6.0 would report it
+    /// as malformed.
+    pub fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
+        let own = *self.address.borrow();
+        if let Some(bytes) = codec::encode_events(message) {
+            for to in recipients {
+                self.channel.seal_and_send(&bytes, own, *to);
+            }
+        }
+    }
 }
 
 /// What the driver writes and each instance of chitchat reads.
@@ -161,6 +194,14 @@ impl Gossip {
             .name(THREAD.into())
             .spawn(move || runtime.block_on(supervisor))?;
         Ok(gossip)
+    }
+
+    /// A sender for the messages of the timeline.
+    pub fn event_sender(&self) -> EventSender {
+        EventSender {
+            channel: Arc::clone(&self.channel),
+            address: self.address.subscribe(),
+        }
     }
 
     /// Passes on a datagram of [`Channel::Gossip`]. Never blocks: the datagram is dropped and
@@ -216,7 +257,7 @@ impl Gossip {
 
     /// Whether the gossip thread has ended.
     pub fn has_left(&self) -> bool {
-        self.inbox.is_closed()
+        self.leave.is_closed()
     }
 }
 
@@ -243,22 +284,23 @@ fn assemble(
     let (leave, leave_receiver) = watch::channel(None);
     let (address, address_receiver) = watch::channel(identity.address);
     let shared = Arc::new(Shared::default());
+    let channel = Arc::new(SealedChannel::new(
+        identity.envelope(Channel::Gossip),
+        send,
+        Arc::clone(&report),
+        datagrams,
+    ));
     let gossip = Gossip {
+        channel: Arc::clone(&channel),
         shared: Arc::clone(&shared),
         inbox,
         address,
         leave,
     };
-    // The handle notices the end of the gossip when `datagrams` is dropped.
-    let channel = SealedChannel::new(
-        identity.envelope(Channel::Gossip),
-        send,
-        Arc::clone(&report),
-        datagrams,
-    );
+    // The handle notices the end of gossip when `leave_receiver` is dropped.
     let context = Context {
         identity,
-        channel: Arc::new(channel),
+        channel,
         report,
         shared,
         directory: Mutex::default(),

@@ -11,7 +11,7 @@ use chitchat::{ChitchatId, ChitchatMessage};
 use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 use tokio::time::Instant;
 
-use chinthe_core::Time;
+use chinthe_core::{MemberId, Time};
 use chinthe_wire::seal::{Envelope, Opened, Reject, Route};
 
 use super::{Dropped, Report, Reporter, SendDatagram, Shared, codec};
@@ -118,8 +118,10 @@ impl SealedChannel {
         Time::from_nanos(1 << 50) + self.created_at.elapsed()
     }
 
-    fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) {
-        let datagrams = lock(&self.envelope).seal(
+    pub(super) fn seal_and_send(&self, bytes: &[u8], own: SocketAddr, to: SocketAddr) {
+        // Two threads send. Keep the lock, so that the datagrams leave in the order of their numbers.
+        let mut envelope = lock(&self.envelope);
+        let datagrams = envelope.seal(
             bytes,
             Route {
                 from: own.ip(),
@@ -135,9 +137,14 @@ impl SealedChannel {
         }
     }
 
-    /// The message that a datagram completes; `None` if there is none, or if the datagram is
+    /// The sender and the message that a datagram completes; `None` if there is none, or if the datagram is
     /// refused.
-    fn open(&self, datagram: &[u8], from: SocketAddr, own: SocketAddr) -> Option<Vec<u8>> {
+    fn open(
+        &self,
+        datagram: &[u8],
+        from: SocketAddr,
+        own: SocketAddr,
+    ) -> Option<(MemberId, Vec<u8>)> {
         let opened = lock(&self.envelope).open(
             datagram,
             Route {
@@ -152,7 +159,7 @@ impl SealedChannel {
             traffic.bytes_received += datagram.len() as u64;
         }
         match opened {
-            Ok(Opened::Data { body, .. }) => return Some(body),
+            Ok(Opened::Data { sender, body, .. }) => return Some((sender, body)),
             Ok(Opened::Incomplete | Opened::UnprovenBeacon(..)) => {}
             Ok(Opened::Reply(reply)) => (self.send)(&reply, from),
             Ok(Opened::Proven(_)) => {
@@ -245,11 +252,18 @@ impl Socket for SealedSocket {
                 // a failure.
                 return std::future::pending().await;
             };
-            if let Some(body) = self.channel.open(&datagram, from, self.address) {
-                if let Some(message) = self.codec.decode(&body) {
+            if let Some((member, body)) = self.channel.open(&datagram, from, self.address) {
+                if let Some(message) = codec::decode_events(&body) {
+                    (self.channel.report)(Report::Events {
+                        member,
+                        from,
+                        message,
+                    });
+                } else if let Some(message) = self.codec.decode(&body) {
                     return Ok((from, message));
+                } else {
+                    (self.channel.report)(Report::Rejected(Reject::Malformed));
                 }
-                (self.channel.report)(Report::Rejected(Reject::Malformed));
             }
             self.channel.received.notify_one();
         }

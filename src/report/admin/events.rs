@@ -1,10 +1,10 @@
-//! The latest events of this node, and subscriptions to new ones.
+//! The latest events of the cluster, and subscriptions to new ones.
 //!
-//! All events are in one ring buffer, with ascending ids. Each subscriber reads on from its last id
-//! at its own pace. A subscriber that is too slow misses events and delays nothing else.
+//! Events get ascending ids as they arrive. Each subscriber reads on from its last id at its own
+//! pace. A subscriber that is too slow misses events and delays nothing else.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::rc::Rc;
@@ -14,15 +14,16 @@ use std::time::Duration;
 use futures_util::Stream;
 use futures_util::stream::unfold;
 use hyper::body::{Bytes, Frame};
+use jiff::SignedDuration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
+use super::event_store::{EventStore, VersionVector};
+use crate::status::Member;
 use crate::telemetry::Record;
 
-/// A node stores this many of its latest events.
-const MAX_EVENTS: usize = 1000;
 /// How many clients of one listener can follow the event stream at once.
 pub(super) const MAX_SUBSCRIBERS: usize = 32;
 /// How long a browser waits before it reconnects to the event stream, in milliseconds.
@@ -31,10 +32,10 @@ const RETRY_MS: u32 = 1000;
 /// An event in JSON.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredEvent {
-    /// The event's time in microseconds since the Unix epoch, or more if that id is taken. So ids
-    /// ascend even across restarts.
+    /// The event's time in microseconds since the Unix epoch, or more if a later event has arrived
+    /// before it. So ids ascend in the order of arrival, even across restarts.
     pub id: u64,
-    /// `timestamp`, `level`, `event`, and the fields of this kind of event.
+    /// `timestamp`, `level`, `event`, `node`, `run`, `sequence`, and the fields of this kind of event.
     #[serde(flatten)]
     pub fields: Map<String, Value>,
 }
@@ -42,53 +43,90 @@ pub struct StoredEvent {
 /// The document of `/api/v1/events`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EventList {
-    /// The node that logged the events.
+    /// The node that has answered. The times of all events are on its clock.
     pub node: String,
+    /// The members of the cluster, and former ones that still have events. Version 0.6.0 has no such
+    /// field, and only the events of `node`.
+    #[serde(default)]
+    pub nodes: Vec<String>,
     /// How many events the node lost since its start because they came too fast.
     pub dropped: u64,
     /// The events, the oldest first.
     pub events: Vec<StoredEvent>,
 }
 
-/// The latest events of this node. Clones share them. Each event is also stored as a line of JSON,
-/// so that [`save`](Self::save) takes little time during an upgrade.
+impl StoredEvent {
+    pub(super) fn new(id: u64, record: &Record) -> Self {
+        let fields = record.document();
+        Self { id, fields }
+    }
+}
+
+/// The latest events of the cluster. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct EventLog(watch::Sender<VecDeque<(Arc<StoredEvent>, String)>>);
+pub struct EventLog(watch::Sender<EventStore>);
 
 impl EventLog {
-    /// Adds an event, and wakes the subscribers.
-    pub fn push(&self, record: &Record) {
-        let microseconds = u64::try_from(record.at.as_microsecond()).unwrap_or_default();
-        let fields = record.document();
-        let line =
-            serde_json::to_string(&fields).expect("text and numbers can be written as JSON") + "\n";
-        self.0.send_modify(|events| {
-            let last_id = events.back().map_or(0, |(last, _)| last.id);
-            let id = microseconds.max(last_id + 1);
-            if events.len() == MAX_EVENTS {
-                events.pop_front();
+    /// Adds an event that has its [origin](Record::set_origin), and wakes the subscribers. The event
+    /// is ignored if it, or a later one of its run, was added before.
+    pub fn push(&self, record: Record) {
+        self.0.send_if_modified(|store| store.add(record));
+    }
+
+    /// Adds `step` to the time of all events, after a step of this node's wall clock.
+    pub fn shift(&self, step: SignedDuration) {
+        self.0.send_modify(|store| store.shift(step));
+    }
+
+    /// The highest sequence number of each run that has events.
+    pub fn versions(&self) -> VersionVector {
+        self.0.borrow().versions()
+    }
+
+    /// The first events whose run and sequence number are `selected`, up to `max_length` bytes of
+    /// JSON, and whether there are more.
+    pub fn select(
+        &self,
+        selected: impl Fn(u64, u64) -> bool,
+        max_length: usize,
+    ) -> (Vec<Arc<Record>>, bool) {
+        let mut records = Vec::new();
+        let mut length = 0;
+        for entry in &self.0.borrow().entries {
+            if selected(entry.run, entry.sequence) {
+                length += entry.json.len();
+                if length > max_length {
+                    return (records, true);
+                }
+                records.push(Arc::clone(&entry.record));
             }
-            events.push_back((Arc::new(StoredEvent { id, fields }), line));
-        });
+        }
+        (records, false)
     }
 
     /// The events as one line of JSON each, for the new daemon of an upgrade.
     pub fn save(&self) -> String {
-        self.0
-            .borrow()
-            .iter()
-            .map(|(_, line)| line.as_str())
+        let store = self.0.borrow();
+        let lines = store.entries.iter().flat_map(|entry| [&entry.json, "\n"]);
+        lines.collect()
+    }
+
+    /// The stored events with an id above `id`, each with its id, in the order of their arrival.
+    pub(super) fn after(&self, id: u64) -> Vec<(u64, Arc<Record>)> {
+        let entries = &self.0.borrow().entries;
+        let first = entries.partition_point(|entry| entry.id <= id);
+        entries
+            .range(first..)
+            .map(|entry| (entry.id, Arc::clone(&entry.record)))
             .collect()
     }
 
-    /// The stored events with an id above `id`.
-    pub(super) fn after(&self, id: u64) -> Vec<Arc<StoredEvent>> {
-        let events = self.0.borrow();
-        let first = events.partition_point(|(event, _)| event.id <= id);
-        events
-            .range(first..)
-            .map(|(event, _)| Arc::clone(event))
-            .collect()
+    /// The names of the `members` and of all other nodes that have events, in ascending order.
+    pub(super) fn nodes(&self, members: &[Member]) -> Vec<String> {
+        let store = self.0.borrow();
+        let mut names = BTreeSet::from_iter(members.iter().map(|member| member.name.as_str()));
+        names.extend(store.entries.iter().map(|entry| entry.record.node()));
+        names.into_iter().map(str::to_owned).collect()
     }
 
     /// Subscribes to the events with an id above `after`. `None` if there are too many
@@ -147,10 +185,9 @@ impl Subscription {
         let mut events = self.log.0.subscribe();
         // The wait can't fail, because this subscription keeps the channel's sender alive.
         let _ = events
-            .wait_for(|events| {
-                events
-                    .back()
-                    .is_some_and(|(last, _)| last.id > self.last_id)
+            .wait_for(|store| {
+                let last = store.entries.back();
+                last.is_some_and(|last| last.id > self.last_id)
             })
             .await;
         self.read()
@@ -160,12 +197,11 @@ impl Subscription {
     /// none.
     fn read(&mut self) -> String {
         let mut text = String::new();
-        for event in self.log.after(self.last_id) {
-            self.last_id = event.id;
-            let json =
-                serde_json::to_string(&*event).expect("text and numbers can be written as JSON");
-            write!(text, "id: {}\ndata: {json}\n\n", event.id)
-                .expect("writing to a String cannot fail");
+        for (id, record) in self.log.after(self.last_id) {
+            self.last_id = id;
+            let json = serde_json::to_string(&StoredEvent::new(id, &record))
+                .expect("text and numbers can be written as JSON");
+            write!(text, "id: {id}\ndata: {json}\n\n").expect("writing to a String cannot fail");
         }
         text
     }
@@ -174,39 +210,6 @@ impl Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn event(microsecond: i64) -> Record {
-        let at = jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp");
-        Record {
-            at,
-            ..Record::message("vip.moved", Map::new())
-        }
-    }
-
-    fn ids(log: &EventLog, after: u64) -> Vec<u64> {
-        log.after(after).iter().map(|event| event.id).collect()
-    }
-
-    #[test]
-    fn ids_ascend_even_if_the_clock_is_set_back() {
-        let log = EventLog::default();
-        for microsecond in [100, 100, 90, 200] {
-            log.push(&event(microsecond));
-        }
-        assert_eq!(ids(&log, 0), [100, 101, 102, 200]);
-        assert_eq!(ids(&log, 101), [102, 200]);
-        assert_eq!(ids(&log, 150), [200]);
-        assert_eq!(ids(&log, 200), [0; 0]);
-    }
-
-    #[test]
-    fn a_full_log_drops_its_oldest_events() {
-        let log = EventLog::default();
-        for microsecond in 0..MAX_EVENTS as i64 + 5 {
-            log.push(&event(microsecond + 1));
-        }
-        assert_eq!((ids(&log, 0).len(), ids(&log, 0)[0]), (MAX_EVENTS, 6));
-    }
 
     #[test]
     fn the_number_of_subscribers_is_limited_until_one_leaves() {

@@ -7,7 +7,7 @@ use http_body_util::StreamBody;
 use hyper::{Request, StatusCode, header};
 
 use super::context::{Client, Context};
-use super::events::EventList;
+use super::events::{EventList, StoredEvent};
 use super::http::{Reply, header_items, is_media_type, json, parameter, problem, streamed};
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -23,25 +23,28 @@ pub(super) fn wants_stream<B>(request: &Request<B>) -> bool {
     header_items(request.headers(), header::ACCEPT).any(|range| is_media_type(range, EVENT_STREAM))
 }
 
-/// Replies with all stored events, or with `after=ID` only the later ones.
+/// Replies with all stored events in the order of time, or with `after=ID` only those that have
+/// arrived later.
 pub(super) fn list(query: &str, context: &Context) -> Reply {
     let Ok(after) = after_parameter(query) else {
         return invalid_id();
     };
+    let status = context.daemon.status();
+    let mut events = context.events.after(after);
+    events.sort_by_key(|(_, record)| record.at);
     json(&EventList {
-        node: context.daemon.summary().node,
+        nodes: context.events.nodes(&status.members),
+        node: status.node,
         dropped: context.daemon.dropped_events(),
-        events: context
-            .events
-            .after(after)
+        events: events
             .iter()
-            .map(|event| (**event).clone())
+            .map(|(id, record)| StoredEvent::new(*id, record))
             .collect(),
     })
 }
 
-/// Replies with a stream of server-sent events: the stored ones as in [`list`], and then each new
-/// one.
+/// Replies with a stream of server-sent events: the stored ones and then each new one, in the
+/// order of their arrival.
 pub(super) fn stream<B>(request: &Request<B>, client: &Client, context: &Context) -> Reply {
     let after = match request.headers().get(LAST_EVENT_ID) {
         Some(id) => id.to_str().ok().and_then(|id| id.parse().ok()),

@@ -13,6 +13,7 @@ mod bind;
 mod client;
 mod context;
 mod daemon;
+mod event_store;
 mod events;
 mod events_api;
 mod host_names;
@@ -35,6 +36,7 @@ pub use daemon::{
     AdoptRequest, AdoptResult, Daemon, OverrideRefused, OverrideResult, ReloadResult, ReloadScope,
     Reloaded, RequestCounts, Sources,
 };
+pub use event_store::VersionVector;
 pub use events::{EventList, EventLog, StoredEvent};
 pub use host_names::HostNames;
 pub use overrides::{

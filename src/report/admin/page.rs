@@ -8,29 +8,29 @@
 mod controls;
 mod tables;
 
-use std::sync::Arc;
-
 use hyper::body::Bytes;
 use hyper::{StatusCode, header};
 use jiff::Timestamp;
 use maud::{DOCTYPE, Markup, html};
-use serde_json::Value;
+use tracing::Level;
 
 use self::tables::or_dash;
 use super::context::Context;
-use super::events::StoredEvent;
 use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
 use crate::status::text::vip_state_text;
 use crate::status::{MemberState, ProblemText, Serving, Status};
-use crate::telemetry::VOCABULARY;
+use crate::telemetry::Record;
+use crate::telemetry::timeline::{self, Line};
 
 pub(super) const STYLE: &str = "/page.css";
 pub(super) const SCRIPT: &str = "/page.js";
 pub(super) const ICON: &str = "/page.svg";
 
-/// The page shows this many of the latest events.
+/// The page shows this many of the timeline's latest lines.
 const EVENTS: usize = 40;
+/// The page merges this many of the latest events into lines.
+const MERGED_EVENTS: usize = 500;
 
 /// The page shows this many problems in each list. The others are folded away.
 const PROBLEMS: usize = 5;
@@ -41,12 +41,17 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
     frame-ancestors 'none'";
 
 pub(super) fn page(context: &Context, may_write: bool) -> Reply {
-    let mut events = context.events.after(0);
-    let last_event = events.last().map_or(0, |event| event.id);
+    let status = context.daemon.status();
+    let mut stored = context.events.after(0);
+    let last_event = stored.last().map_or(0, |(id, _)| *id);
+    stored.sort_by_key(|(_, record)| record.at);
+    let latest = &stored[stored.len().saturating_sub(MERGED_EVENTS)..];
+    let records = latest.iter().map(|(_, record)| Record::clone(record));
+    let mut events = timeline::lines(records, &context.events.nodes(&status.members));
     events.reverse();
     events.truncate(EVENTS);
     let page = Page {
-        status: &context.daemon.status(),
+        status: &status,
         overrides: &context.daemon.overrides(),
         has_token: may_write && context.token.is_some(),
         events: &events,
@@ -84,7 +89,7 @@ struct Page<'a> {
     /// Whether this node accepts changes from the page.
     has_token: bool,
     /// The events to show, the latest first.
-    events: &'a [Arc<StoredEvent>],
+    events: &'a [Line],
     /// The id of the latest event, from which the script follows the stream.
     last_event: u64,
     now: Timestamp,
@@ -250,42 +255,29 @@ fn node(status: &Status) -> Markup {
     }
 }
 
-fn events(events: &[Arc<StoredEvent>]) -> Markup {
+fn events(events: &[Line]) -> Markup {
     html! {
         section #events aria-labelledby="events-title" {
-            h2 #events-title { "Events " small { "(UTC)" } }
+            h2 #events-title { "Events of all nodes " small { "(UTC)" } }
             @if events.is_empty() { p { "No events yet" } }
             ol reversed { @for event in events { (self::event(event)) } }
         }
     }
 }
 
-fn event(event: &StoredEvent) -> Markup {
-    let text = |key: &str| {
-        event
-            .fields
-            .get(key)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-    };
-    let timestamp = text("timestamp");
-    let level = text("level");
-    let name = text("event");
-    // Cut the time of day out of a timestamp such as `2026-11-22T17:38:12.836083Z`.
-    let time = timestamp.get(11..19).unwrap_or(timestamp);
-    let other = event
-        .fields
-        .iter()
-        .filter(|(key, _)| !["timestamp", "level", "event"].contains(&key.as_str()));
-    let description = VOCABULARY.iter().find(|known| known.name == name);
-    let sentence =
-        description.map_or_else(|| name.to_owned(), |known| known.sentence(&event.fields));
+fn event(line: &Line) -> Markup {
+    let record = &line.record;
+    let timestamp = format!("{:.6}", record.at);
+    let (run, sequence) = record.position().unwrap_or_default();
     html! {
-        li.info[level == "INFO"].warn[level == "WARN"].error[level == "ERROR"] {
-            details id=(format!("event-{}", event.id)) {
-                summary { time datetime=(timestamp) title=(timestamp) { (time) } " " (with_names(&sentence)) }
-                code { (name) }
-                @for (key, value) in other {
+        li.info[record.level == Level::INFO].warn[record.level == Level::WARN].error[record.level == Level::ERROR] {
+            details id=(format!("event-{run}-{sequence}")) {
+                summary {
+                    time datetime=(timestamp) title=(timestamp) { (record.at.strftime("%T")) } " "
+                    span.nodes { (line.nodes()) } " " (with_names(&line.sentence()))
+                }
+                code { (record.name()) }
+                @for (key, value) in &record.fields {
                     " " span.field { i { (key) "=" } (value.as_str().map_or_else(|| value.to_string(), str::to_owned)) }
                 }
             }

@@ -13,6 +13,14 @@ use chinthe_core::{Phases, Transition, VipState};
 /// The `tracing` target of events. `CHINTHE_LOG` can select it like a module.
 pub(super) const EVENTS: &str = "chinthe::event";
 
+/// The name of the event that reports a storm.
+pub(super) const LEFT_OUT: &str = "events.left_out";
+
+/// The field with the name of an event's node. In the timeline each event has it.
+pub(super) const NODE: &str = "node";
+/// The field with the nodes that have reported an event alike. Only a line of the timeline has it.
+pub(super) const NODES: &str = "nodes";
+
 /// The description of an event.
 #[derive(Debug)]
 pub struct EventDescription {
@@ -26,11 +34,17 @@ pub struct EventDescription {
     /// What has happened, for the documentation.
     pub meaning: &'static str,
     /// The template of the event's sentence in the log and on the status page. `{field}` is a
-    /// field's value; a part in `[…]` is left out if its field has none.
+    /// field's value; a part in `[…]` is left out if its field has none. The timeline replaces
+    /// `This node` at the beginning with the node's name.
     sentence: &'static str,
 }
 
 impl EventDescription {
+    /// The description of the event called `name`. `None` for an event of a newer version.
+    pub(super) fn of(name: &str) -> Option<&'static Self> {
+        VOCABULARY.iter().find(|known| known.name == name)
+    }
+
     /// The sentence for an event with these fields. Names are in backquotes.
     pub fn sentence(&self, fields: &Map<String, Value>) -> String {
         let fill = |part: &str| -> Option<String> {
@@ -44,7 +58,12 @@ impl EventDescription {
             };
             part.split(['{', '}']).enumerate().map(piece).collect()
         };
-        self.sentence.split(['[', ']']).filter_map(fill).collect()
+        let template = if fields.contains_key(NODE) {
+            self.sentence.replacen("This node", "`{node}`", 1)
+        } else {
+            self.sentence.to_owned()
+        };
+        template.split(['[', ']']).filter_map(fill).collect()
     }
 }
 
@@ -52,6 +71,10 @@ impl EventDescription {
 fn in_words(value: &str) -> String {
     match value {
         "resignation" => "the holder has handed it over".into(),
+        "holder_silent" => "the holder has stopped answering".into(),
+        "moved" => "an operator has moved it".into(),
+        "drain" => "an operator drains the node".into(),
+        "ineligible" => "the node is not ready, or something that the VIP tracks fails".into(),
         _ if value.contains(' ') => value.into(),
         _ => value.replace('_', " "),
     }
@@ -127,6 +150,9 @@ events! {
     INFO "vip.withdrawn" VipWithdrawn(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32)
         "This node can't hold the VIP any more."
         => "This node can't hold `{vip}` any more (cause: {cause}).";
+    INFO "vip.priority" VipPriority(vip: &'a str, from: u8, to: u8)
+        "This node's effective priority for the VIP has changed, for example because a tracked check fails."
+        => "The priority for `{vip}`[ on {nodes}] has changed from {from} to {to}.";
     INFO "vip.acquired" VipAcquired(vip: &'a str, from: &'a str, to: &'a str, cause: &'a str, priority: u8, term: u32, detect_ms: Option<f64>, elect_ms: Option<f64>, assign_ms: Option<f64>)
         "This node holds the VIP: the kernel has the address."
         => "This node holds `{vip}` (cause: {cause}).";
@@ -167,10 +193,10 @@ events! {
 
     INFO "backend.up" BackendUp(service: &'a str, backend: &'a str, from: &'a str)
         "This node's health checks of the backend succeed."
-        => "`{service}/{backend}` is up.";
+        => "`{service}/{backend}` is up[ on {nodes}].";
     WARN "backend.down" BackendDown(service: &'a str, backend: &'a str, from: &'a str, reason: Option<&'a str>)
         "This node's health checks of the backend fail."
-        => "`{service}/{backend}` is down[: {reason}].";
+        => "`{service}/{backend}` is down[ on {nodes}][: {reason}].";
     INFO "backend.unknown" BackendUnknown(service: &'a str, backend: &'a str, from: &'a str)
         "An operator has stopped the health checks of the backend."
         => "`{service}/{backend}` is not checked any more.";
@@ -204,17 +230,17 @@ events! {
 
     INFO "check.up" CheckUp(check: &'a str, from: &'a str)
         "A `[[check]]` succeeds."
-        => "The check `{check}` succeeds.";
+        => "The check `{check}` succeeds[ on {nodes}].";
     WARN "check.down" CheckDown(check: &'a str, from: &'a str, reason: &'a str)
         "A `[[check]]` fails."
-        => "The check `{check}` fails: {reason}.";
+        => "The check `{check}` fails[ on {nodes}]: {reason}.";
     WARN "notify.failed" NotifyFailed(vip: &'a str, state: &'a str, reason: &'a str)
         "A command of `notify` has failed, was refused, or was killed."
         => "`notify` of `{vip}` has failed for {state}: {reason}.";
 
     INFO "override.set" OverrideSet(target: &'a str, value: &'a str, duration: &'a str, by: &'a str)
         "An operator has set an override on this node."
-        => "An operator has set `{target}` to {value}.";
+        => "An operator has set `{target}` to {value} ({duration}, by {by}).";
     INFO "member.forgotten" MemberForgotten(member: &'a str, by: &'a str)
         "An operator has removed a dead node from the cluster with `chinthe forget`."
         => "An operator has removed `{member}` from the cluster.";
@@ -264,6 +290,9 @@ events! {
     WARN "gossip.failed" GossipFailed(restarts: u64)
         "Gossip has failed and is started again. Failovers work without it."
         => "Gossip has failed and starts again.";
+    INFO "events.left_out" EventsLeftOut(kind: &'a str, count: u64)
+        "The node had too many events of one kind, and the timeline lacks `count` of them. The node's log has them all."
+        => "This node had {count} more events `{kind}`, which are only in its log.";
 }
 
 impl<'a> Event<'a> {
@@ -354,7 +383,7 @@ mod tests {
         for event in VOCABULARY {
             let mut used = event.sentence.split(['{', '}']).skip(1).step_by(2);
             assert!(
-                used.all(|field| event.fields.contains(&field)),
+                used.all(|field| event.fields.contains(&field) || field == NODES),
                 "{}",
                 event.name
             );

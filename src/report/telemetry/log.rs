@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!   tracing::event! ──> LogLayer ──┬─ lines ──> thread `log` ──> standard error or the journal
-//!                                  └─ events ─> admin server
+//!                                  └─ events ─> timeline
 //! ```
 //!
 //! Both queues are bounded. What does not fit is dropped and counted, so that a blocked reader
 //! never blocks the daemon.
 
+mod event_queue;
 mod queue;
 
 use std::io::{self, IsTerminal};
@@ -16,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use opentelemetry_sdk::trace::SdkTracer;
-use tokio::sync::mpsc;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::Interest;
 use tracing::{Metadata, Subscriber};
@@ -25,22 +25,22 @@ use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::layer::{Context, Layer, Layered, SubscriberExt};
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
+use self::event_queue::{EventSender, event_queue};
 use self::queue::{Flush, Queue};
 use super::event::EVENTS;
 use super::journal::{self, Journal};
 use super::process::variable;
-use super::record::{Record, Text};
+use super::record::Record;
 use super::spans::Tracing;
 use chinthe_config::Failure;
+
+pub use self::event_queue::Events;
 
 /// The environment variable with the log levels, also by module: `debug` or
 /// `info,chinthe::peers=trace`.
 const FILTER_VARIABLE: &str = "CHINTHE_LOG";
 /// The environment variable with the log's format. It applies if the command line names none.
 const FORMAT_VARIABLE: &str = "CHINTHE_LOG_FORMAT";
-
-/// The capacity of the queue to the event stream. It holds the events of many failovers.
-const QUEUE_EVENTS: usize = 1024;
 
 /// The format of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::EnumString, strum::VariantNames)]
@@ -80,9 +80,6 @@ type LogSubscriber = Layered<LogLayer, Registry>;
 /// Sends spans to a collector. `None` until [`Log::export_spans`], because the log starts before
 /// the configuration is read, and the collector needs the node's name from there.
 type SpanLayer = Option<OpenTelemetryLayer<LogSubscriber, SdkTracer>>;
-
-/// The receiver of all events since the start, for the event stream.
-pub type Events = mpsc::Receiver<Record>;
 
 impl Log {
     /// Sends spans that begin from now on to the collector.
@@ -248,16 +245,16 @@ struct LogLayer {
     /// The filter of `CHINTHE_LOG`. It applies to the log only: the event stream gets all events.
     filter: EnvFilter,
     lines: LineWriter,
-    events: mpsc::Sender<Record>,
+    events: EventSender,
     dropped: Dropped,
 }
 
 impl LogLayer {
     fn new(filter: EnvFilter, lines: LineWriter) -> (Self, Events) {
-        let (events, receiver) = mpsc::channel(QUEUE_EVENTS);
+        let (events, receiver) = event_queue();
         let dropped = Dropped {
             lines: lines.lines.clone(),
-            events: Arc::default(),
+            events: Arc::clone(&events.dropped),
         };
         (
             Self {
@@ -296,9 +293,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
         if self.filter.enabled(event.metadata(), context) {
             self.lines.write(&record);
         }
-        if matches!(record.text, Text::Event(_)) && self.events.try_send(record).is_err() {
-            self.dropped.events.fetch_add(1, Ordering::Relaxed);
-        }
+        self.events.send(record);
     }
 }
 

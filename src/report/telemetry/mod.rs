@@ -3,7 +3,7 @@
 //! ```text
 //!   driver ──> Metrics.counters ─┐
 //!   Status ──> status_metrics ───┴─> /metrics
-//!   anywhere ──> Event::…{}.emit() ──> log, event stream
+//!   anywhere ──> Event::…{}.emit() ──> log, timeline
 //!   driver ──> Tracing ──> OpenTelemetry collector
 //! ```
 //!
@@ -36,6 +36,7 @@ pub mod record;
 pub mod spans;
 mod status_metrics;
 pub mod syslog;
+pub mod timeline;
 pub mod trace_id;
 
 pub use backend_counters::HealthCounters;

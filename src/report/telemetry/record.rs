@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level};
 
-use super::event::{EVENTS, VOCABULARY};
+use super::event::{EVENTS, EventDescription, NODE};
 
 /// One record of the log.
 #[derive(Debug, Clone, PartialEq)]
@@ -37,6 +37,9 @@ const TIMESTAMP: &str = "timestamp";
 const LEVEL: &str = "level";
 const EVENT: &str = "event";
 const MESSAGE: &str = "message";
+// Names of JSON fields that every event in the timeline has.
+const RUN: &str = "run";
+const SEQUENCE: &str = "sequence";
 
 impl Record {
     pub(super) fn new(event: &Event<'_>) -> Self {
@@ -70,6 +73,37 @@ impl Record {
         document
     }
 
+    /// The [`document`](Self::document) as one line of JSON.
+    pub fn json(&self) -> String {
+        Value::Object(self.document()).to_string()
+    }
+
+    /// The event's name, or the message.
+    pub fn name(&self) -> &str {
+        let (Text::Event(text) | Text::Message(text)) = &self.text;
+        text
+    }
+
+    /// Adds the fields of an event in the timeline: its node, the number of the daemon's run, and
+    /// its number within that run.
+    pub fn set_origin(&mut self, node: &str, run: u64, sequence: u64) {
+        self.fields.insert(NODE.into(), node.into());
+        self.fields.insert(RUN.into(), run.into());
+        self.fields.insert(SEQUENCE.into(), sequence.into());
+    }
+
+    /// The node of an event in the timeline. Empty if the record names none.
+    pub fn node(&self) -> &str {
+        let node = self.fields.get(NODE).and_then(Value::as_str);
+        node.unwrap_or_default()
+    }
+
+    /// The run and the sequence number of an event in the timeline.
+    pub fn position(&self) -> Option<(u64, u64)> {
+        let number = |field| self.fields.get(field).and_then(Value::as_u64);
+        number(RUN).zip(number(SEQUENCE))
+    }
+
     /// Reads an event from the JSON object that a node has sent. `None` if it is not an event.
     pub fn read(mut document: Map<String, Value>) -> Option<Self> {
         let mut take = |key| match document.shift_remove(key) {
@@ -100,9 +134,8 @@ impl Record {
     /// The record as text without time and level: an event's sentence, then its name or the
     /// message, then `name=value` for each field. Strings are in quotes.
     pub(super) fn summary(&self) -> String {
-        let (Text::Event(text) | Text::Message(text)) = &self.text;
         let sentence = self.sentence().map(|sentence| sentence + " ");
-        let mut summary = sentence.unwrap_or_default() + text;
+        let mut summary = sentence.unwrap_or_default() + self.name();
         for (name, value) in &self.fields {
             write!(summary, " {name}={value}").expect("a String accepts all text");
         }
@@ -113,9 +146,10 @@ impl Record {
 
     /// The event's sentence. `None` for a message, and for an event of another version.
     fn sentence(&self) -> Option<String> {
-        let event = VOCABULARY
-            .iter()
-            .find(|known| matches!(&self.text, Text::Event(name) if name == known.name))?;
+        let Text::Event(name) = &self.text else {
+            return None;
+        };
+        let event = EventDescription::of(name)?;
         Some(event.sentence(&self.fields).replace('`', ""))
     }
 
@@ -124,17 +158,7 @@ impl Record {
         self.with_time_and_level(&self.summary(), colour)
     }
 
-    /// The record as one line of `chinthe events`: the event's name and its sentence. Only a record
-    /// without a sentence has its fields.
-    pub fn short_line(&self, colour: bool) -> String {
-        let (Text::Event(name), Some(sentence)) = (&self.text, self.sentence()) else {
-            return self.line(colour);
-        };
-        let sentence = sentence.replace(char::is_control, "?");
-        self.with_time_and_level(&format!("{name:17} {sentence}"), colour)
-    }
-
-    fn with_time_and_level(&self, summary: &str, colour: bool) -> String {
+    pub(super) fn with_time_and_level(&self, summary: &str, colour: bool) -> String {
         let level = self.level;
         if !colour {
             return format!("{:.6} {level:>5} {summary}", self.at);
@@ -222,19 +246,6 @@ mod tests {
             "2026-11-22T17:38:12.500000Z  INFO ha?2??\" (192.0.2.2) has joined. \
              member.joined member=\"ha\\u001b2\\n?\\\"\" address=\"192.0.2.2\" more=3 late_ms=0.25"
         );
-    }
-
-    #[test]
-    fn a_short_line_has_fields_only_if_the_event_is_unknown() {
-        assert_eq!(
-            record().short_line(false),
-            "2026-11-22T17:38:12.500000Z  INFO member.joined     ha?2??\" (192.0.2.2) has joined."
-        );
-        let unknown = Record {
-            text: Text::Event("member.renamed".into()),
-            ..record()
-        };
-        assert!(unknown.short_line(false).ends_with(" more=3 late_ms=0.25"));
     }
 
     #[test]

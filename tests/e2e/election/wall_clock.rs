@@ -17,6 +17,7 @@ use crate::support::program::Program;
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_step_of_an_hour_in_either_direction_moves_nothing),
     test_fn!(an_override_ends_on_all_nodes_although_their_clocks_differ).long(),
+    test_fn!(wrong_clocks_put_no_effect_before_its_cause_in_the_events),
 ];
 
 /// The file with a machine's clock offset, in its `/run/chinthe`.
@@ -111,6 +112,31 @@ fn an_override_ends_on_all_nodes_although_their_clocks_differ(sandbox: Sandbox) 
         }
     }
     Ok(())
+}
+
+fn wrong_clocks_put_no_effect_before_its_cause_in_the_events(sandbox: Sandbox) -> Outcome {
+    let Some(cluster) = start(sandbox, [0, -3600])? else {
+        return Ok(());
+    };
+    cluster.move_vip("ha2")?;
+    set(cluster.node("ha1")?.machine(), -7200)?;
+    cluster.move_vip("ha1")?;
+    let story = [
+        "ha1 override.set",
+        "ha1 vip.released",
+        "ha2 vip.acquired",
+        "ha1 override.set",
+        "ha2 vip.released",
+        "ha1 vip.acquired",
+    ];
+    cluster.await_all("both moves in their order", |node| {
+        let events = node.command().arg("events").succeed().unwrap_or_default();
+        let node_and_name =
+            |line: &str| Vec::from_iter(line.split_whitespace().skip(2).take(2)).join(" ");
+        let mut found = Vec::from_iter(events.lines().map(node_and_name));
+        found.retain(|event| story.contains(&event.as_str()));
+        found.ends_with(&story.map(str::to_owned))
+    })
 }
 
 fn a_step_of_an_hour_in_either_direction_moves_nothing(sandbox: Sandbox) -> Outcome {

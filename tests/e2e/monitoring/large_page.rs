@@ -125,7 +125,7 @@ fn token(path: &Path) -> Result<Token, Box<dyn Error>> {
 fn serve_page(listener: TcpListener, holder: Arc<AtomicUsize>, token: Token) {
     let events = EventLog::default();
     for number in 0..500 {
-        events.push(&event(number));
+        events.push(event(number));
     }
     let sources = Sources {
         daemon: Box::new(LargeCluster {
@@ -212,6 +212,7 @@ fn event(number: usize) -> Record {
     let document = json!({
         "timestamp": "2026-11-22T10:00:00Z", "level": "INFO", "event": "member.joined",
         "member": format!("node{number:03}"), "address": "192.0.2.1", "state": "alive",
+        "node": "node000", "run": 1, "sequence": number + 1,
     });
     let Value::Object(fields) = document else {
         unreachable!("an object was written")

@@ -179,26 +179,22 @@ fn events_can_be_followed_over_a_failover_and_a_restart(sandbox: Sandbox) -> Out
             }
         }
     };
-    hear(" node.started ")?;
+    hear("ha2 has started")?;
     cluster.moves_to("ha2", |lab| lab.node("ha1")?.kill9_daemon())?;
-    let line = hear(" vip.acquired ")?;
-    let (time_and_level, sentence) = line.split_once(" vip.acquired ").ok_or("no name")?;
-    let start = format!(
-        "{time_and_level} {} vip.acquired vip=\"vi_1\"",
-        sentence.trim()
-    );
+    let line = hear("ha2 holds vi_1")?;
+    let (time, _) = line.split_once(' ').ok_or("no time")?;
     assert!(
         ha2.log_text()
             .lines()
-            .any(|logged| logged.starts_with(&start)),
+            .any(|logged| logged.starts_with(time) && logged.contains(" vip.acquired vip=\"vi_1\"")),
         "the log has the same event: {line}"
     );
     hear(" failover.complete ")?;
     ha2.terminate()?;
     ha2.wait_exit(WAIT_TIMEOUT)?;
     ha2.start()?;
-    hear(" node.started ")?;
-    hear(" vip.acquired ")?;
+    hear("ha2 has started")?;
+    hear("ha2 holds vi_1")?;
     follow.kill()?;
     follow.wait()?;
 

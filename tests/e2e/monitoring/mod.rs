@@ -12,6 +12,7 @@ mod problems;
 mod prometheus;
 mod public_dashboards;
 mod tiles;
+mod timeline;
 mod traces;
 mod without_prometheus;
 
@@ -29,6 +30,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     tiles::TESTS,
     traces::TESTS,
     logs::TESTS,
+    timeline::TESTS,
     control_loop::TESTS,
     without_prometheus::TESTS,
 ];

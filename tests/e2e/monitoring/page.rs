@@ -91,9 +91,10 @@ fn is_sent(url: &str) -> bool {
 /// When ha2 acquired the VIP, in milliseconds of the Unix epoch.
 fn acquired(lab: &Lab) -> Result<u64, Box<dyn Error>> {
     let events: Value = serde_json::from_str(&lab.node("ha2")?.get("/api/v1/events")?)?;
-    let taken = events["events"]
-        .as_array()
-        .and_then(|all| all.iter().rfind(|e| e["event"] == "vip.acquired"));
+    let taken = events["events"].as_array().and_then(|all| {
+        all.iter()
+            .rfind(|e| e["event"] == "vip.acquired" && e["node"] == "ha2")
+    });
     Ok(taken
         .and_then(|taken| taken["id"].as_u64())
         .ok_or("there is no such event")?

@@ -214,9 +214,10 @@ fn every_node_reports_the_trace_of_the_latest_failover(sandbox: Sandbox) -> Outc
             vip()["traceparent"] == format!("00-{trace}-{root}-01")
         })?;
         let events: Value = serde_json::from_str(&node.get("/api/v1/events")?)?;
-        let told = events["events"]
-            .as_array()
-            .and_then(|all| all.iter().rfind(|e| e["event"] == "vip.moved"));
+        let told = events["events"].as_array().and_then(|all| {
+            all.iter()
+                .rfind(|e| e["event"] == "vip.moved" && e["node"] == node.name())
+        });
         assert_eq!(told.ok_or("it hasn't told")?["trace_id"], trace, "{events}");
     }
     Ok(())

@@ -99,7 +99,11 @@ fn watch_outlives_a_restart_and_since_omits_older_events(sandbox: Sandbox) -> Ou
     drop(shown);
     assert!(watch.wait()?.success(), "it ends with its reader");
 
-    let events = |since: &str| ha2.command().args(["events", "--since", since]).succeed();
+    let events = |since: &str| {
+        ha2.command()
+            .args(["events", "--node", "ha2", "--since", since])
+            .succeed()
+    };
     assert!(events("1h")?.contains("node.started"));
     assert!(!events("1ms")?.contains("node.started"));
     let later = events(&began)?;

@@ -515,14 +515,15 @@ fn events_continue_through_two_upgrades(sandbox: Sandbox) -> Outcome {
     let lab = cluster::default_cluster(sandbox).start()?;
     await_none(&lab, &["ha1", "ha2"])?;
     let ha1 = lab.node("ha1")?;
-    let events = run(ha1, &["events"])?;
+    let own_events = ["events", "--node", "ha1"];
+    let events = run(ha1, &own_events)?;
     assert!(events.contains("vip.acquired"), "{events}");
     for _ in 0..2 {
         upgrade(ha1)?;
     }
     let mut later = String::new();
     lab.wait_for("the events of both upgrades", WAIT_TIMEOUT, || {
-        later = run(ha1, &["events"]).unwrap_or_default();
+        later = run(ha1, &own_events).unwrap_or_default();
         later.matches("node.upgraded").count() == 2 && later.matches("config.reloaded").count() == 2
     })?;
     assert!(

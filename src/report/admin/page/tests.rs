@@ -19,7 +19,7 @@ fn render(status: &Status) -> String {
     render_with(status, &OverrideList::default(), &[])
 }
 
-fn render_with(status: &Status, overrides: &OverrideList, events: &[Arc<StoredEvent>]) -> String {
+fn render_with(status: &Status, overrides: &OverrideList, events: &[Line]) -> String {
     let now = status.vips[0].since + jiff::SignedDuration::from_mins(3);
     document(&Page {
         status,
@@ -167,15 +167,16 @@ fn names_and_values_from_other_nodes_are_escaped() {
         [
             ("event", EVIL),
             ("member", EVIL),
-            ("timestamp", EVIL),
-            ("level", EVIL),
+            ("timestamp", "2026-11-22T10:00:00Z"),
+            ("level", "INFO"),
+            ("node", EVIL),
         ]
         .map(|(key, value)| (key.to_owned(), value.into())),
     );
     let page = render_with(
         &status,
         &OverrideList::default(),
-        &[Arc::new(StoredEvent { id: 7, fields })],
+        &timeline::lines(Record::read(fields), &[]),
     );
     assert!(
         !page.contains("<img src=x") && !page.contains("x onerror=alert(1)>\""),
@@ -190,19 +191,21 @@ fn names_and_values_from_other_nodes_are_escaped() {
 #[test]
 fn an_event_is_a_sentence_and_has_its_fields_on_request() {
     let mut fields = Map::from_iter(
-        [("event", "vip.moved"), ("vip", "vi_1"), ("to", "ha2")]
-            .map(|(key, value)| (key.to_owned(), value.into())),
+        [
+            ("timestamp", "2026-11-22T10:00:00Z"),
+            ("level", "INFO"),
+            ("node", "ha3"),
+            ("event", "vip.moved"),
+            ("vip", "vi_1"),
+            ("to", "ha2"),
+        ]
+        .map(|(key, value)| (key.to_owned(), value.into())),
     );
     let html = |fields: &Map<_, _>| {
-        event(&StoredEvent {
-            id: 7,
-            fields: fields.clone(),
-        })
-        .into_string()
+        event(&timeline::lines(Record::read(fields.clone()), &[])[0]).into_string()
     };
     let first = html(&fields);
-    let sentence =
-        "<strong>vi_1</strong> has moved to <strong>ha2</strong>.</summary><code>vip.moved</code>";
+    let sentence = ">ha3</span> <strong>vi_1</strong> has moved to <strong>ha2</strong>.</summary><code>vip.moved</code>";
     assert!(
         first.contains(sentence) && first.contains("<i>to=</i>ha2"),
         "{first}"

@@ -8,6 +8,7 @@ use opentelemetry_sdk::trace::SdkTracerProvider;
 use super::queue::QUEUE_LINES;
 use super::*;
 use crate::telemetry::event::{Event, VOCABULARY};
+use crate::telemetry::record::Text;
 use crate::telemetry::spans::tests::ChannelExporter;
 use chinthe_core::{Cause, Phases, Time, Transition, VipId, VipState};
 
@@ -45,7 +46,7 @@ fn log_of(format: Format, filter: &str, action: impl FnOnce()) -> (String, Vec<R
     tracing::subscriber::with_default(Registry::default().with(layer), action);
     drop(guard);
     let bytes = memory.0.lock().expect("no panic while held").clone();
-    let events = std::iter::from_fn(|| events.try_recv().ok()).collect();
+    let events = std::iter::from_fn(|| events.queue.try_recv().ok()).collect();
     (String::from_utf8(bytes).expect("the log is text"), events)
 }
 
@@ -141,7 +142,7 @@ fn a_transition_without_phases_has_no_such_fields() {
     });
     assert!(
         text.ends_with(
-            "INFO This node holds vi_1 (cause: holder silent). vip.acquired vip=\"vi_1\" from=\"backup\" to=\"active\" cause=\"holder_silent\" priority=102 term=4\n"
+            "INFO This node holds vi_1 (cause: the holder has stopped answering). vip.acquired vip=\"vi_1\" from=\"backup\" to=\"active\" cause=\"holder_silent\" priority=102 term=4\n"
         ),
         "{text}"
     );
@@ -181,13 +182,38 @@ fn a_blocked_reader_does_not_block_the_log_and_dropped_lines_are_counted() {
         }
     });
     assert!(dropped.lines() >= 9, "{dropped:?}");
-    assert_eq!(dropped.events(), (QUEUE_LINES + 10 - QUEUE_EVENTS) as u64);
     drop(lock);
     drop((guard, events));
     assert!(
         !blocked.lock().expect("no panic while held").is_empty(),
         "the other lines are written"
     );
+}
+
+#[test]
+fn a_storm_displaces_no_other_event_and_is_reported_when_it_has_ended() {
+    let (writer, _flush) = Queue::start(io::sink()).expect("a thread starts");
+    let (layer, mut events) = LogLayer::new(EnvFilter::new("off"), lines(Format::Text, writer));
+    let down = Event::BackendDown {
+        service: "web",
+        backend: "web1",
+        from: "up",
+        reason: None,
+    };
+    tracing::subscriber::with_default(Registry::default().with(layer), || {
+        (0..5000).for_each(|_| down.emit());
+        Event::FenceUp {}.emit();
+        events.refill();
+        down.emit();
+        down.emit();
+        events.refill();
+        events.refill();
+    });
+    let records = Vec::from_iter(std::iter::from_fn(|| events.queue.try_recv().ok()));
+    let after_burst = &records[event_queue::BURST as usize..];
+    let names = Vec::from_iter(after_burst.iter().map(Record::name));
+    assert_eq!(names, ["fence.up", "backend.down", "events.left_out"]);
+    assert_eq!(after_burst[2].fields["count"], 5001 - event_queue::BURST);
 }
 
 #[test]

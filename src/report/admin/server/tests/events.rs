@@ -12,12 +12,14 @@ use crate::telemetry::record::Text;
 pub(super) fn three() -> EventLog {
     let log = EventLog::default();
     for microsecond in 101..=103 {
-        log.push(&Record {
+        let mut record = Record {
             at: jiff::Timestamp::from_microsecond(microsecond).expect("a valid timestamp"),
             level: tracing::Level::INFO,
             text: Text::Event("vip.moved".into()),
             fields: serde_json::Map::new(),
-        });
+        };
+        record.set_origin("ha1", 1, microsecond.unsigned_abs());
+        log.push(record);
     }
     log
 }

@@ -1,0 +1,88 @@
+//! The offsets of the other members' wall clocks, for the order of the timeline.
+//!
+//! Each advertisement is a sample: the sender's clock when it left, minus this node's clock when it
+//! arrived. So an offset includes the shortest delay of the network, and another node's event gets
+//! the time at which a message about it could have arrived here. Its effects come later than that.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+
+use chinthe_config::MAX_NODES;
+use chinthe_core::{Advertisement, MemberId};
+
+/// How many samples of each member are kept.
+const SAMPLES: usize = 16;
+/// A larger change of a wall clock is a step, and not a delay or a drift.
+pub(crate) const STEP: SignedDuration = SignedDuration::from_millis(100);
+
+/// The latest samples of each member, the oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
+
+/// Sets an advertisement's wall clock to the present time.
+pub(crate) fn set_wall_clock(advertisement: &mut Advertisement) {
+    let microseconds = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
+    advertisement.wall_clock = microseconds / 1000;
+    advertisement.wall_clock_microseconds = (microseconds % 1000) as u16;
+}
+
+impl ClockOffsets {
+    /// Adds the sample of an advertisement that has arrived `age` before `now`.
+    pub(crate) fn record(
+        &mut self,
+        member: MemberId,
+        advertisement: &Advertisement,
+        age: Duration,
+        now: Timestamp,
+    ) {
+        let sent_at = i128::from(advertisement.wall_clock) * 1000
+            + i128::from(advertisement.wall_clock_microseconds);
+        let arrived_at = i128::from(now.as_microsecond()) - age.as_micros().cast_signed();
+        let Ok(offset) = i64::try_from(sent_at - arrived_at) else {
+            return;
+        };
+        // Forget the former members. The running ones send their next sample within an interval.
+        if self.0.len() > 2 * MAX_NODES {
+            self.0.clear();
+        }
+        let samples = self.0.entry(member).or_default();
+        if samples.len() == SAMPLES {
+            samples.pop_front();
+        }
+        samples.push_back(SignedDuration::from_micros(offset));
+    }
+
+    /// How far a member's wall clock is ahead of this node's. `None` before its first advertisement.
+    pub(crate) fn ahead(&self, member: MemberId) -> Option<SignedDuration> {
+        let samples = self.0.get(&member)?;
+        let latest = *samples.back()?;
+        // The highest sample has had the shortest delay. One from before a step is wrong now.
+        let valid = samples.iter().filter(|sample| **sample - latest < STEP);
+        valid.max().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_offset_is_that_of_the_fastest_advertisement_since_the_last_step() {
+        let mut offsets = ClockOffsets::default();
+        let now = Timestamp::from_second(1000).expect("a time");
+        let mut record = |wall_clock, wall_clock_microseconds| {
+            let advertisement = Advertisement {
+                wall_clock,
+                wall_clock_microseconds,
+                ..Advertisement::default()
+            };
+            offsets.record(MemberId(1), &advertisement, Duration::from_micros(7), now);
+            offsets.ahead(MemberId(1)).map(|ahead| ahead.as_micros())
+        };
+        assert_eq!(record(1_005_000, 300), Some(5_000_307));
+        assert_eq!(record(1_004_980, 0), Some(5_000_307), "20 ms late");
+        assert_eq!(record(999_000, 0), Some(-999_993), "the clock was set back");
+    }
+}

@@ -1,0 +1,214 @@
+//! Tests of replicas that exchange their messages in memory.
+
+use serde_json::json;
+
+use super::*;
+
+/// The true time, at which each event of these tests has happened already.
+const NOW: i64 = 1_000_000;
+
+struct Node {
+    replica: Replica,
+    /// How far the node's wall clock is ahead of the true time.
+    ahead: SignedDuration,
+    is_running: bool,
+}
+
+struct Cluster {
+    nodes: Vec<Node>,
+    /// Every message with a multiple of this number is lost.
+    loses_each: usize,
+    messages: usize,
+}
+
+fn address(index: usize) -> SocketAddr {
+    ([192, 0, 2, index as u8], 7780).into()
+}
+
+fn time(second: i64) -> Timestamp {
+    Timestamp::from_second(second).expect("a time")
+}
+
+fn replica(index: usize, run: u64) -> Replica {
+    Replica::new(format!("ha{index}"), run, EventLog::default())
+}
+
+fn event(name: &str, at: Timestamp) -> Value {
+    json!({ "timestamp": at.to_string(), "level": "INFO", "event": name })
+}
+
+fn stored(replica: &Replica) -> Vec<Record> {
+    let (records, _) = replica.log.select(|_, _| true, usize::MAX);
+    let mut records = Vec::from_iter(records.iter().map(|record| Record::clone(record)));
+    records.sort_by_key(|record| record.at);
+    records
+}
+
+impl Cluster {
+    fn new(count: usize) -> Self {
+        let node = |index| Node {
+            replica: replica(index, index as u64),
+            ahead: SignedDuration::ZERO,
+            is_running: true,
+        };
+        Self {
+            nodes: (0..count).map(node).collect(),
+            loses_each: usize::MAX,
+            messages: 0,
+        }
+    }
+
+    /// Lets an event happen at the true time `second`, and pushes it.
+    fn emit(&mut self, index: usize, name: &str, second: i64) {
+        let node = &mut self.nodes[index];
+        let document = serde_json::from_value(event(name, time(second) + node.ahead));
+        let record = Record::read(document.expect("an object")).expect("an event");
+        node.replica.add_own(record);
+        let push = node.replica.next_push();
+        for to in (0..self.nodes.len()).filter(|to| *to != index) {
+            self.deliver(index, to, &push);
+        }
+    }
+
+    fn deliver(&mut self, from: usize, to: usize, message: &[u8]) {
+        self.messages += 1;
+        if self.messages.is_multiple_of(self.loses_each) || !self.nodes[to].is_running {
+            return;
+        }
+        let ahead = self.nodes[from].ahead - self.nodes[to].ahead;
+        let node = &mut self.nodes[to];
+        let now = time(NOW) + node.ahead;
+        if let Some(answer) = node.replica.receive(address(from), message, ahead, now) {
+            self.deliver(to, from, &answer);
+        }
+    }
+
+    /// Lets each node send a request in each round, until none has one. Returns the number of rounds.
+    fn settle(&mut self) -> usize {
+        for round in 0..100 {
+            let running =
+                Vec::from_iter((0..self.nodes.len()).filter(|index| self.nodes[*index].is_running));
+            let peers = Vec::from_iter(running.iter().map(|index| Peer {
+                address: address(*index),
+                fingerprint: self.nodes[*index].replica.fingerprint(),
+                is_live: true,
+            }));
+            let before = self.messages;
+            for from in running {
+                let mut peers = peers.clone();
+                peers.retain(|peer| peer.address != address(from));
+                let request = self.nodes[from]
+                    .replica
+                    .next_request(&peers, from * 7 + round);
+                if let Some((peer, request)) = request {
+                    let to = (0..).find(|to| address(*to) == peer).expect("a node");
+                    self.deliver(from, to, &request);
+                }
+            }
+            if self.messages == before {
+                return round;
+            }
+        }
+        panic!("the nodes don't stop sending");
+    }
+
+    fn names(&self, index: usize) -> Vec<String> {
+        let records = stored(&self.nodes[index].replica);
+        records
+            .iter()
+            .map(|record| record.name().to_owned())
+            .collect()
+    }
+}
+
+#[test]
+fn the_largest_cluster_gets_all_events_despite_losses_and_then_sends_nothing() {
+    let mut cluster = Cluster::new(chinthe_config::MAX_NODES);
+    cluster.loses_each = 5;
+    for index in (0..64).chain(0..64) {
+        cluster.emit(index, "member.joined", 1);
+    }
+    assert!((1..10).contains(&cluster.settle()));
+    assert!((0..64).all(|index| cluster.names(index).len() == 128));
+}
+
+#[test]
+fn a_restarted_node_gets_the_history_of_a_dead_node_and_its_own_in_one_round() {
+    let mut cluster = Cluster::new(3);
+    cluster.emit(1, "node.started", 0);
+    for second in 1..=300 {
+        cluster.emit(0, "check.down", second);
+    }
+    cluster.nodes[0].is_running = false;
+    cluster.nodes[1].replica = replica(1, 99);
+    assert_eq!(cluster.settle(), 1);
+    assert_eq!(cluster.names(1).len(), 301);
+    assert_eq!(cluster.names(1), cluster.names(2));
+}
+
+#[test]
+fn wrong_clocks_do_not_change_the_order_on_any_node() {
+    let mut cluster = Cluster::new(4);
+    for (node, hours) in cluster.nodes.iter_mut().zip([1, -1, 0, 5]) {
+        node.ahead = SignedDuration::from_hours(hours);
+    }
+    cluster.nodes[3].is_running = false;
+    let story = ["check.down", "vip.acquired", "vip.moved"];
+    for (index, name) in story.into_iter().enumerate() {
+        cluster.emit(index, name, 10_000 + index as i64);
+    }
+    cluster.nodes[3].is_running = true;
+    cluster.settle();
+    for index in 0..4 {
+        assert_eq!(cluster.names(index), story, "on ha{index}");
+    }
+}
+
+#[test]
+fn the_events_of_a_peer_are_filtered() {
+    let with = |sequence: u64, changes: Value| {
+        let mut event = event("check.down", time(2 * NOW));
+        let origin = json!({ "node": "ha1", "run": 1, "sequence": sequence });
+        for fields in [origin, changes] {
+            let fields: Document = serde_json::from_value(fields).expect("an object");
+            event.as_object_mut().expect("an object").extend(fields);
+        }
+        event
+    };
+    let many_fields = (0..1000).map(|number| (number.to_string(), Value::from(0)));
+    let push = json!({ "push": [
+        with(1, json!({ "reason": format!("\u{1b}[2J\u{202e}{}", "x".repeat(9000)), "id": 5, "list": [1] })),
+        with(2, json!({ "node": "ha 1" })),
+        with(3, Value::Object(many_fields.collect())),
+        with(4, json!({ "run": 0 })),
+    ] });
+    let mut replica = replica(0, 0);
+    let message = push.to_string();
+    replica.receive(
+        address(1),
+        message.as_bytes(),
+        SignedDuration::ZERO,
+        time(NOW),
+    );
+    let [record] = &stored(&replica)[..] else {
+        panic!("{:?}", stored(&replica));
+    };
+    assert!(
+        record
+            .fields
+            .keys()
+            .eq(["node", "run", "sequence", "reason"])
+    );
+    assert_eq!(record.fields["reason"], format!("?[2J?{}", "x".repeat(395)));
+    assert_eq!(record.at, time(NOW), "no event is in the future");
+}
+
+#[test]
+fn the_events_of_an_old_daemon_of_version_0_6_0_become_those_of_the_new_one() {
+    let mut new = replica(0, 1);
+    new.inherit(&event("node.started", time(1)).to_string());
+    let mut newer = replica(0, 2);
+    newer.inherit(&new.log.save());
+    let record = &stored(&newer)[0];
+    assert_eq!((record.node(), record.position()), ("ha0", Some((1, 1))));
+}

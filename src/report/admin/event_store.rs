@@ -1,0 +1,191 @@
+//! The stored events of all nodes, within limits.
+//!
+//! Each daemon process draws a random number for its *run*, and numbers its events from 1 upwards.
+//! The highest number of each run is a version vector, from which another node can compute the
+//! events that this one lacks.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use jiff::{SignedDuration, Timestamp};
+
+use crate::telemetry::Record;
+use chinthe_config::MAX_NODES;
+
+/// A node stores this many events of the cluster.
+const MAX_EVENTS: usize = 2000;
+/// A node stores the events of this many runs. Each start and each upgrade of a node adds one.
+const MAX_RUNS: usize = 4 * MAX_NODES;
+
+/// The highest sequence number of each run.
+pub type VersionVector = BTreeMap<u64, u64>;
+
+/// An event in the store.
+#[derive(Debug)]
+pub(super) struct Entry {
+    /// See [`StoredEvent::id`](super::StoredEvent::id).
+    pub(super) id: u64,
+    pub(super) record: Arc<Record>,
+    /// The record as JSON, so that an upgrade takes little time to pass all events on.
+    pub(super) json: String,
+    pub(super) run: u64,
+    pub(super) sequence: u64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct LastEvent {
+    sequence: u64,
+    at: Timestamp,
+}
+
+/// The events in the order of their arrival. The last event of each run is among them.
+#[derive(Debug, Default)]
+pub(super) struct EventStore {
+    pub(super) entries: VecDeque<Entry>,
+    last_id: u64,
+    runs: BTreeMap<u64, LastEvent>,
+    /// How many entries have each name.
+    counts: BTreeMap<String, usize>,
+}
+
+impl EventStore {
+    /// Adds an event. Returns false if it has no position, or if its run has a later event already.
+    pub(super) fn add(&mut self, mut record: Record) -> bool {
+        let Some((run, sequence)) = record.position() else {
+            return false;
+        };
+        if let Some(last) = self.runs.get(&run) {
+            if sequence <= last.sequence {
+                return false;
+            }
+            // The estimate of a clock's offset varies a little, and must not reorder a run.
+            record.at = record.at.max(last.at);
+        }
+        let at = record.at;
+        self.runs.insert(run, LastEvent { sequence, at });
+        *self.counts.entry(record.name().to_owned()).or_default() += 1;
+        let microseconds = u64::try_from(at.as_microsecond()).unwrap_or_default();
+        self.last_id = microseconds.max(self.last_id + 1);
+        self.entries.push_back(Entry {
+            id: self.last_id,
+            json: record.json(),
+            record: Arc::new(record),
+            run,
+            sequence,
+        });
+        if self.runs.len() > MAX_RUNS {
+            self.remove_oldest_run();
+        }
+        if self.entries.len() > MAX_EVENTS {
+            self.remove_most_frequent();
+        }
+        true
+    }
+
+    pub(super) fn versions(&self) -> VersionVector {
+        let runs = self.runs.iter();
+        runs.map(|(run, last)| (*run, last.sequence)).collect()
+    }
+
+    /// Adds `step` to the time of all events.
+    pub(super) fn shift(&mut self, step: SignedDuration) {
+        let shifted = |at: Timestamp| at.checked_add(step).unwrap_or(at);
+        for entry in &mut self.entries {
+            let record = Arc::make_mut(&mut entry.record);
+            record.at = shifted(record.at);
+            entry.json = record.json();
+        }
+        for last in self.runs.values_mut() {
+            last.at = shifted(last.at);
+        }
+    }
+
+    fn remove_oldest_run(&mut self) {
+        let oldest = self.runs.iter().min_by_key(|(_, last)| last.at);
+        let Some((&run, _)) = oldest else {
+            return;
+        };
+        self.runs.remove(&run);
+        while let Some(index) = self.entries.iter().position(|entry| entry.run == run) {
+            self.remove(index);
+        }
+    }
+
+    /// Removes the oldest event of the most frequent kind. So a backend that flaps for a night
+    /// doesn't displace the takeovers and overrides.
+    fn remove_most_frequent(&mut self) {
+        let frequent = self.counts.iter().max_by_key(|(_, count)| **count);
+        let is_frequent =
+            |entry: &Entry| frequent.is_some_and(|(name, _)| name == entry.record.name());
+        // The last event of a run stays, so that each node gets the same version vector.
+        let is_removable = |entry: &Entry| {
+            let last = self.runs.get(&entry.run);
+            last.is_none_or(|last| last.sequence != entry.sequence)
+        };
+        let mut entries = self.entries.iter();
+        let index = entries
+            .position(|entry| is_frequent(entry) && is_removable(entry))
+            .or_else(|| self.entries.iter().position(is_removable));
+        if let Some(index) = index {
+            self.remove(index);
+        }
+    }
+
+    fn remove(&mut self, index: usize) {
+        let Some(entry) = self.entries.remove(index) else {
+            return;
+        };
+        let name = entry.record.name();
+        match self.counts.get_mut(name) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.counts.remove(name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::record::Text;
+
+    fn event(name: &str, run: u64, sequence: u64, microsecond: i64) -> Record {
+        let mut record = Record {
+            at: Timestamp::from_microsecond(microsecond).expect("a valid timestamp"),
+            text: Text::Event(name.into()),
+            ..Record::message("", serde_json::Map::new())
+        };
+        record.set_origin("ha1", run, sequence);
+        record
+    }
+
+    #[test]
+    fn ids_ascend_even_if_an_older_event_arrives_and_no_event_is_stored_twice() {
+        let mut store = EventStore::default();
+        for (run, microsecond) in [(1, 100), (2, 100), (3, 90), (3, 90), (4, 200)] {
+            store.add(event("vip.moved", run, 1, microsecond));
+        }
+        let ids = Vec::from_iter(store.entries.iter().map(|entry| entry.id));
+        assert_eq!(ids, [100, 101, 102, 200]);
+    }
+
+    #[test]
+    fn a_full_store_drops_the_oldest_events_of_the_most_frequent_kind() {
+        let mut store = EventStore::default();
+        store.add(event("override.set", 1, 1, 0));
+        for sequence in 2..=MAX_EVENTS as u64 + 5 {
+            store.add(event("backend.down", 1, sequence, 0));
+        }
+        let first = Vec::from_iter(store.entries.iter().take(2).map(|entry| entry.sequence));
+        assert_eq!((store.entries.len(), first), (MAX_EVENTS, vec![1, 7]));
+    }
+
+    #[test]
+    fn the_runs_that_have_ended_first_are_forgotten() {
+        let mut store = EventStore::default();
+        for run in 0..MAX_RUNS as u64 + 5 {
+            store.add(event("node.started", run, 1, 1000 - run.cast_signed()));
+        }
+        assert!(store.versions().into_keys().eq(0..MAX_RUNS as u64));
+        assert_eq!(store.entries.len(), MAX_RUNS);
+    }
+}
