@@ -47,13 +47,17 @@ impl OwnConnections {
             let backends = counters
                 .backends
                 .iter()
-                .map(|(id, counted)| (id.0, counted.active, 0));
+                .map(|(id, counted)| (id.0, counted.active, counted.connections));
             let local = local_connections.iter().map(|(id, open)| (id.0, *open, 0));
-            let entries = local
+            let mut entries = local
                 .chain(services)
                 .chain(backends)
                 .filter(|(_, open, total)| open + total > 0)
                 .collect::<Vec<_>>();
+            // `drain --wait` needs the open connections, and only people read the totals.
+            if entries.len() > SLOTS * ENTRIES_PER_SLOT {
+                entries.sort_by_key(|(_, open, _)| *open == 0);
+            }
             self.values = write_slots(KEY, SLOTS, entries.chunks(ENTRIES_PER_SLOT)).collect();
         }
         self.values.clone()
@@ -83,6 +87,19 @@ mod tests {
     use super::*;
     use chinthe_core::BackendId;
     use chinthe_peers::gossip::MAX_VALUE_LENGTH;
+
+    #[test]
+    fn the_totals_of_idle_backends_displace_no_open_connection() {
+        let mut counters = Counters::default();
+        for id in 0..5000 {
+            let counted = counters.backends.entry(BackendId(id)).or_default();
+            counted.connections = 7;
+            counted.active = u64::from(id == 4999);
+        }
+        let values = OwnConnections::default().values(&counters, &BTreeMap::new(), Time::ZERO);
+        let parsed = parse(&values.into_iter().collect());
+        assert_eq!([parsed[&0], parsed[&4999]], [(0, 7), (1, 7)]);
+    }
 
     #[test]
     fn the_connections_of_many_backends_fit_into_gossip_and_change_once_a_second() {

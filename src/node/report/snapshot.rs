@@ -694,6 +694,7 @@ impl Snapshot {
             connections_active: traffic.active,
             connections_total: counted.map(|counted| counted.connections),
             connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
+            total_elsewhere: others.get(&id.0).map_or(0, |(_, total)| *total),
             usable: backend.is_usable(),
             last_check_failed: backend.last_checks_failed(),
             check_period_ms: (configured.check.interval + configured.check.timeout).as_millis()

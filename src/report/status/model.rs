@@ -509,6 +509,10 @@ pub struct Backend {
     /// old.
     #[serde(default, skip_serializing_if = "is_default")]
     pub connections_elsewhere: u64,
+    /// The connections from the other running nodes to the backend since their start. A node of
+    /// version 0.6.0 reports none.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub total_elsewhere: u64,
     /// Whether the backend gets new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
@@ -550,6 +554,12 @@ impl Backend {
     pub fn cluster_connections(&self) -> u64 {
         self.connections_active
             .saturating_add(self.connections_elsewhere)
+    }
+
+    /// The connections to the backend of all running nodes, each counted since its daemon started.
+    pub fn cluster_total(&self) -> u64 {
+        let own = self.connections_total.unwrap_or(0);
+        own.saturating_add(self.total_elsewhere)
     }
 
     /// The backend's address, with a note if its name can't be looked up.
@@ -608,6 +618,12 @@ impl Service {
     pub fn cluster_connections(&self) -> u64 {
         self.connections_active
             .saturating_add(self.connections_elsewhere)
+    }
+
+    /// Clients' connections of all running nodes, each counted since its daemon started.
+    pub fn cluster_total(&self) -> u64 {
+        let own = self.connections_total.unwrap_or(0);
+        own.saturating_add(self.total_elsewhere)
     }
 }
 

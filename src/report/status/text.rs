@@ -236,10 +236,10 @@ fn shares(status: &Status) -> Table {
 
 fn services(status: &Status) -> Table {
     let mut table = Table::new([
-        "SERVICE", "ADDRESS", "HEALTH", "AGREED", "ADMIN", "WEIGHT", "ACTIVE", "VIEWS",
+        "SERVICE", "ADDRESS", "HEALTH", "AGREED", "ADMIN", "WEIGHT", "ACTIVE", "TOTAL", "VIEWS",
     ]);
     for service in &status.services {
-        let mut cells = [const { String::new() }; 8];
+        let mut cells = [const { String::new() }; 9];
         cells[0].clone_from(&service.name);
         if !service.enabled {
             "not enabled".clone_into(&mut cells[1]);
@@ -248,6 +248,7 @@ fn services(status: &Status) -> Table {
         }
         cells[1] = service.listen_text();
         cells[6] = service.cluster_connections().to_string();
+        cells[7] = service.cluster_total().to_string();
         table.row(cells);
         for backend in &service.backends {
             let views: Vec<String> = backend
@@ -269,10 +270,11 @@ fn services(status: &Status) -> Table {
                 backend.admin.as_str().to_owned(),
                 backend.weight.to_string(),
                 backend.cluster_connections().to_string(),
+                backend.cluster_total().to_string(),
                 or_dash(&views.join(", ")),
             ]);
             for endpoint in &backend.endpoints {
-                let mut cells = [const { String::new() }; 8];
+                let mut cells = [const { String::new() }; 9];
                 cells[1] = format!("  {}", endpoint.address);
                 cells[2] = health(endpoint.health, endpoint.reason.as_deref());
                 cells[5] = format!("{} %", endpoint.percent);
@@ -598,9 +600,9 @@ MEMBER      ADDRESS        STATE  VERSION  CONFIG
 ha1 (self)  192.168.56.21  alive  0.1.0    5f2c
 ha2         192.168.56.22  alive  0.1.0    5f2c
 
-SERVICE  ADDRESS           HEALTH  AGREED  ADMIN  WEIGHT  ACTIVE  VIEWS
-myweb                                                     3
-  web1   192.168.56.11:80  up      up      ready  1       2       ha1 up, ha2 up
+SERVICE  ADDRESS           HEALTH  AGREED  ADMIN  WEIGHT  ACTIVE  TOTAL  VIEWS
+myweb                                                     3       0
+  web1   192.168.56.11:80  up      up      ready  1       2       0      ha1 up, ha2 up
 "
         );
         assert_eq!(pair().problems, []);

@@ -1,4 +1,4 @@
-//! `chinthe events` shows the events of all nodes on each of them.
+//! Each node shows the events and the traffic of all nodes.
 
 use chinthe_lab::{Node, Sandbox};
 
@@ -6,9 +6,10 @@ use crate::support::cluster::{self, Cluster, WAIT_TIMEOUT};
 use crate::support::harness::{Outcome, Test, test_fn};
 use crate::support::program::Program;
 
-pub(super) const TESTS: &[Test] = &[test_fn!(
-    a_restarted_node_shows_what_has_happened_on_a_stopped_one
-)];
+pub(super) const TESTS: &[Test] = &[
+    test_fn!(a_restarted_node_shows_what_has_happened_on_a_stopped_one),
+    test_fn!(a_backup_shows_the_connections_of_the_holder),
+];
 
 /// The lines of `chinthe events`, each without its time and level and with single spaces.
 fn lines(node: &Node, options: &[&str]) -> Vec<String> {
@@ -63,5 +64,25 @@ fn a_restarted_node_shows_what_has_happened_on_a_stopped_one(sandbox: Sandbox) -
         !ha2.log_text().contains("override.set"),
         "the log stays local"
     );
+    Ok(())
+}
+
+fn a_backup_shows_the_connections_of_the_holder(sandbox: Sandbox) -> Outcome {
+    let Cluster { parts, lab } = cluster::start(sandbox)?;
+    let web1 = lab.web("web1")?;
+    lab.wait_for("clients at web1", WAIT_TIMEOUT, || web1.answered() >= 10)?;
+    drop(parts);
+    let [ha1, ha2] = [lab.node("ha1")?, lab.node("ha2")?];
+    let series = r#"chinthe_backend_connections_total{service="myweb",backend="web1"}"#;
+    let count = |node: &Node| node.metric(series).ok().flatten().unwrap_or(0.0);
+    lab.wait_for("ha2 to show the total of both nodes", WAIT_TIMEOUT, || {
+        let total = (count(ha1) + count(ha2)).to_string();
+        let status = ha2.command().arg("status").succeed().unwrap_or_default();
+        let row = status.lines().find(|line| line.starts_with("  web1 "));
+        let cell = format!(r#"<td data-label="Total">{total}</td>"#);
+        row.and_then(|row| row.split_whitespace().nth(7)) == Some(&total)
+            && ha2.get("/").is_ok_and(|page| page.contains(&cell))
+    })?;
+    assert!(count(ha1) > 0.0);
     Ok(())
 }

@@ -132,9 +132,7 @@ fn priority(vip: &Vip, member: &Member) -> Markup {
 /// A service with one row for each backend. Those that need attention come first.
 pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Markup {
     let title = format!("service-{}", service.name);
-    let total = service
-        .connections_total
-        .map(|total| total.saturating_add(service.total_elsewhere));
+    let total = service.connections_total.map(|_| service.cluster_total());
     if !service.enabled {
         return html! {
             section.service aria-labelledby=(title) {
@@ -198,6 +196,9 @@ fn is_silent(service: &Service, backend: &Backend, status: &Status) -> bool {
     })
 }
 
+/// The columns of a backend that have only this node's figures.
+const OWN_COLUMNS: [&str; 5] = ["No reply", "Resets", "In", "Out", "First byte"];
+
 fn backend_table(
     service: &Service,
     backends: &[&Backend],
@@ -224,9 +225,9 @@ fn backend_table(
                     }
                     th scope="col" { "Admin" }
                     th scope="col" { "Weight" }
-                    th scope="col" { small { "all nodes" } br; "Open" }
-                    @for name in ["Total", "No reply", "Resets", "In", "Out", "First byte"] {
-                        th scope="col" { small { "this node" } br; (name) }
+                    @for name in ["Open", "Total"] { th scope="col" { small { "all nodes" } br; (name) } }
+                    @for name in OWN_COLUMNS {
+                        th.own scope="col" { small { "this node" } br; (name) }
                     }
                 }
             }
@@ -257,17 +258,31 @@ fn backend_table(
                         td data-label="Admin" { (admin_state(backend.admin)) }
                         td data-label="Weight" { (backend.weight) }
                         td data-label="Open" { (backend.cluster_connections()) }
-                        td data-label="Total" { (backend.connections_total.unwrap_or(0)) }
-                        td data-label="No reply" { (backend.traffic().unanswered) }
-                        td data-label="Resets" { (backend.traffic().resets()) }
-                        td data-label="In" { (bytes_text(backend.traffic().bytes.received)) }
-                        td data-label="Out" { (bytes_text(backend.traffic().bytes.sent)) }
-                        td data-label="First byte" { (reply_time_text(backend.traffic().mean_reply_time())) }
+                        td data-label="Total" { (backend.cluster_total()) }
+                        @for (name, figure) in OWN_COLUMNS.into_iter().zip(own_traffic(backend)) {
+                            td.own data-label=(format!("{name} (this node)")) { (figure) }
+                        }
                     }
                 }
             }
         }
     }
+}
+
+/// The cells of [`OWN_COLUMNS`]. A node without connections to the backend has dashes, because
+/// zeros would look like an idle backend.
+fn own_traffic(backend: &Backend) -> [String; OWN_COLUMNS.len()] {
+    if backend.connections_total.unwrap_or(0) == 0 {
+        return OWN_COLUMNS.map(|_| "–".to_owned());
+    }
+    let traffic = backend.traffic();
+    [
+        traffic.unanswered.to_string(),
+        traffic.resets().to_string(),
+        bytes_text(traffic.bytes.received),
+        bytes_text(traffic.bytes.sent),
+        reply_time_text(traffic.mean_reply_time()),
+    ]
 }
 
 fn health(health: Verdict) -> Markup {
