@@ -371,6 +371,8 @@ impl Cluster<'_> {
                 let (settings, now) = (self.setup.settings(node, begins), self.now);
                 self.daemon(node).core.reload(settings, now);
                 self.decide(node);
+                // The core drops the health views in a reload, and the driver passes them to it again.
+                (0..self.setup.nodes).for_each(|other| self.publish_views(other));
             }
             (Condition::BackendLost(backend), true) => self.fail_client(node, backend),
             (Condition::Unreliable(port), true) => self.start_clients(node, port),
