@@ -492,7 +492,7 @@ fn a_node_advertises_that_it_is_steady_for_a_backend_that_is_down_elsewhere() {
     }
     let read = |pair: &Pair| {
         let steady = pair.node.services.steady_backends(pair.node.peers(pair.now));
-        Vec::from_iter((0..3).filter(|position| steady.contains(WEB, *position)))
+        (0..3).filter(|position| steady.contains(WEB, *position)).collect::<Vec<_>>()
     };
     assert_rows(read, &[
         ("the nodes agree", |pair| { pair.track_service(|_| ()); pair.wait(15_000); }, vec![]),

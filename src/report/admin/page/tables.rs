@@ -247,7 +247,7 @@ fn backend_table(
                             @if let Some(since) = backend.down_since { " for " (duration(since, now)) }
                             @if is_silent(service, backend, status) { " " span.differs { "no replies" } }
                             @if backend.is_disputed() { " " span.differs { "cluster: " (backend.agreed.as_str()) } }
-                            @if !backend.lost_on.is_empty() { " " span.differs { "lost on " (Vec::from_iter(backend.lost_on.iter().cloned()).join(", ")) } }
+                            @if !backend.lost_on.is_empty() { " " span.differs { "lost on " (backend.lost_on.iter().cloned().collect::<Vec<_>>().join(", ")) } }
                             @if let Some(reason) = &backend.reason { " " small { (reason) } }
                         }
                         @if has_view_columns {
