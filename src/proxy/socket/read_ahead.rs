@@ -32,9 +32,13 @@ const _: () = assert!(UNLIMITED_START << (STEPS + 1) == PIPE_SIZE);
 /// only after a new record of bytes per round trip, which needs a larger buffer than before.
 const FINAL_BUFFER: usize = 4096 * KIB;
 
-/// A source with a shorter round trip keeps the last limit, which then allows 2 GB/s. Its transfer may
+/// A source with a shorter round trip gets [`LOCAL_BUFFER`] instead of autotuning. Its transfer may
 /// become slow later, as that of a video player does, and the kernel shrinks no buffer.
-const LOCAL_ROUND_TRIP: Duration = Duration::from_micros(500);
+const LOCAL_ROUND_TRIP: Duration = Duration::from_millis(1);
+
+/// This allows 2 GB/s at [`LOCAL_ROUND_TRIP`]. With less than two pipes, a transfer loses a tenth of
+/// its speed even without any delay.
+const LOCAL_BUFFER: usize = 2 * PIPE_SIZE;
 
 /// The limit doubles when the target has taken this multiple of it without a pause.
 const RUN_FACTOR: usize = 4;
@@ -50,7 +54,7 @@ const RECEIVE_BUFFER_LOCK: usize = 2;
 /// How far the source of one direction may be ahead of its target.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReadAhead {
-    /// 0 before the limit applies, 1 to [`STEPS`] while it grows, and more afterwards.
+    /// 0 before the limit applies, 1 to [`STEPS`] while it does, and more afterwards.
     step: u8,
     /// The KiB that were read since the last step or pause.
     run: u16,
@@ -105,18 +109,17 @@ impl ReadAhead {
 
     #[cold]
     fn apply(self, source: &Side, target: &TcpStream) {
-        if self.step > STEPS && source.shortest_round_trip() < LOCAL_ROUND_TRIP {
-            return;
-        }
-        let source = source.socket();
         if self.step > STEPS {
-            grow_receive_buffer(source, FINAL_BUFFER);
+            if source.shortest_round_trip() < LOCAL_ROUND_TRIP {
+                fix_receive_buffer(source.socket(), LOCAL_BUFFER);
+            } else {
+                grow_receive_buffer(source.socket(), FINAL_BUFFER);
+            }
             // 0 restores the host's setting.
             set_option(target, IPPROTO_TCP, TCP_NOTSENT_LOWAT, 0);
             return;
         }
-        grow_receive_buffer(source, self.limit());
-        set_option(source, SOL_SOCKET, SO_BUF_LOCK, RECEIVE_BUFFER_LOCK);
+        fix_receive_buffer(source.socket(), self.limit());
         // This doesn't limit the data in flight, so a distant target stays as fast.
         set_option(target, IPPROTO_TCP, TCP_NOTSENT_LOWAT, self.limit() / 2);
     }
@@ -131,6 +134,12 @@ fn grow_receive_buffer(socket: &TcpStream, bytes: usize) {
     set_option(socket, SOL_SOCKET, SO_BUF_LOCK, 0);
     set_option(socket, SOL_SOCKET, SO_RCVLOWAT, bytes);
     set_option(socket, SOL_SOCKET, SO_RCVLOWAT, 1);
+}
+
+/// Makes room for `bytes` in the receive buffer, and switches its autotuning off.
+fn fix_receive_buffer(socket: &TcpStream, bytes: usize) {
+    grow_receive_buffer(socket, bytes);
+    set_option(socket, SOL_SOCKET, SO_BUF_LOCK, RECEIVE_BUFFER_LOCK);
 }
 
 /// Ignores an error: a kernel without the option only keeps more data.

@@ -24,7 +24,7 @@ pub(super) const TESTS: &[Test] = &[
     test_fn!(without_timestamps_all_ports_serve_once_and_then_the_status_names_the_shortage).long(),
     test_fn!(a_firewall_that_drops_reused_ports_fails_no_client_and_pauses_the_reuse).heavy(),
     test_fn!(slow_downloads_and_uploads_keep_little_memory_in_the_kernel),
-    test_fn!(transfers_on_a_local_network_that_were_fast_at_first_keep_little_memory).long(),
+    test_fn!(local_transfers_that_were_fast_at_first_keep_small_receive_buffers).long(),
 ];
 
 /// The node's services, whose backend is web1 by IPv4 and by IPv6.
@@ -190,19 +190,18 @@ fn slow_downloads_and_uploads_keep_little_memory_in_the_kernel(sandbox: Sandbox)
 }
 
 /// A video player reads in this way.
-fn transfers_on_a_local_network_that_were_fast_at_first_keep_little_memory(
-    sandbox: Sandbox,
-) -> Outcome {
+fn local_transfers_that_were_fast_at_first_keep_small_receive_buffers(sandbox: Sandbox) -> Outcome {
     let queues = queues_of_stopped_transfers(sandbox, 50_000_000)?;
-    assert!(queues.iter().all(|bytes| *bytes < 2_500_000), "{queues:?}");
+    let mut receive_queues = queues.iter().step_by(2);
+    assert!(receive_queues.all(|bytes| *bytes < 3_500_000), "{queues:?}");
     Ok(())
 }
 
 /// The number of downloads, and that of uploads.
 const EACH: usize = 5;
 
-/// The bytes in each queue of the node's sockets, after the receiver of each transfer has read
-/// `fast_bytes` and stopped.
+/// The bytes in the receive queue and the send queue of each of the node's sockets, after the receiver
+/// of each transfer has read `fast_bytes` and stopped.
 fn queues_of_stopped_transfers(
     sandbox: Sandbox,
     fast_bytes: u64,
