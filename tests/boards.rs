@@ -141,6 +141,41 @@ fn each_dashboard_fits_on_one_screen_and_has_its_details_in_collapsed_rows() {
 }
 
 #[test]
+fn a_query_has_at_most_300_characters_and_needs_no_recording_rule() {
+    for (file, board) in boards() {
+        let targets = panels(&board).flat_map(|panel| list(&panel["targets"]));
+        for target in targets.chain(list(&board["annotations"]["list"])) {
+            let query = text(&target["expr"]);
+            assert!(query.len() <= 300, "{file}: {}: {query}", query.len());
+            assert!(!query.contains(":chinthe_"), "{file}: {query}");
+        }
+    }
+}
+
+#[test]
+fn the_first_dashboard_shows_traffic_holders_and_health_views_without_a_click() {
+    let board = &boards()["cluster"];
+    let targets = list(&board["panels"]).flat_map(|panel| list(&panel["targets"]));
+    let queries: Vec<&str> = targets.map(|target| text(&target["expr"])).collect();
+    let has = |parts: &[&str]| {
+        let mut queries = queries.iter();
+        queries.any(|query| parts.iter().all(|part| query.contains(part)))
+    };
+    for metric in [
+        "chinthe_service_connections_total",
+        "chinthe_service_connections_active",
+        "chinthe_service_bytes_total",
+        "chinthe_backend_connect_failures_total",
+    ] {
+        assert!(
+            has(&[metric, "by (service)"]) && has(&[metric, "by (node)"]),
+            "{metric}"
+        );
+    }
+    assert!(has(&["chinthe_vip_holder_info"]) && has(&["chinthe_backend_state_info"]));
+}
+
+#[test]
 fn no_two_panels_have_the_same_title_or_query() {
     let mut owners = BTreeMap::new();
     let mut repeats = Vec::new();
@@ -273,8 +308,7 @@ fn every_query_selects_job_and_instance_and_uses_the_rate_interval() {
                     .filter_map(|rest| rest.split(']').next());
                 for range in ranges.filter(|range| *range != "$__rate_interval") {
                     let excepted = is_excepted("target-rate-interval-rule", title);
-                    let is_whole = ["$__range", "$__range:$__interval"].contains(&range);
-                    assert!(is_whole && excepted, "{file}: {title}: {range}");
+                    assert!(range == "$__range" && excepted, "{file}: {title}: {range}");
                 }
                 // A counter is only useful with a rate.
                 for (at, _) in query.match_indices("_total{") {
@@ -462,9 +496,12 @@ fn metrics_that_other_programs_have_too_are_limited_to_the_targets_of_chinthe() 
             .chain(list(&board["annotations"]["list"]))
             .map(|target| text(&target["expr"]))
         {
-            let shared = ["process_", "(up{", " up{"].map(|start| query.matches(start).count());
+            // An operation between two such metrics keeps their targets, so one filter is enough.
+            let is_shared = ["process_", "(up{", " up{"]
+                .iter()
+                .any(|start| query.contains(start));
             assert_eq!(
-                shared.iter().sum::<usize>(),
+                usize::from(is_shared),
                 query.matches(" and on (job, ").count(),
                 "{file}: {query}"
             );

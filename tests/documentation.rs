@@ -427,6 +427,7 @@ fn example_scrape() -> String {
             is_relayed: true,
             backends: vec![Backend {
                 endpoints: vec![Endpoint::default()],
+                has_other_role: true,
                 ..Backend::default()
             }],
             ..Service::default()

@@ -14,7 +14,7 @@ const types = join(here, 'node_modules/@grafana/schema/dist/types');
 
 // What Grafana writes and reads, and its published types leave out.
 const UNTYPED = {
-  AnnotationQuery: ['expr', 'step', 'textFormat', 'titleFormat'],
+  AnnotationQuery: ['expr', 'step', 'textFormat', 'titleFormat', 'useValueForTime'],
   VariableModel: ['definition'],
 };
 
@@ -87,7 +87,7 @@ for (const file of readdirSync(boards).filter((name) => name.endsWith('.json')))
   problems.push(...validate(file, board, 'raw/dashboard/x/types.gen.d.ts', 'Dashboard'));
   // datasource.ts of Prometheus in Grafana 11 sends no interval with an annotation. So promlib/models/query.go keeps
   // `$__rate_interval` at 4 minutes while the step grows with the time range, and events between two windows are lost.
-  const gapped = board.annotations.list.filter(({ expr }) => expr && !expr.includes('[$__interval:'));
+  const gapped = board.annotations.list.filter(({ expr }) => expr && !expr.includes('[$__interval]'));
   problems.push(...gapped.map(({ name }) => `${file}: ${name}: the query doesn't cover the whole step`));
   for (const one of board.panels.flatMap((one) => [one, ...(one.panels ?? [])])) {
     problems.push(...panel(file, one));

@@ -53,7 +53,7 @@ const fieldConfigRegistry = new grafana.FieldConfigOptionsRegistry(() =>
 async function query(target, view) {
   const rateInterval = Math.max(view.step + SCRAPE_INTERVAL, 4 * SCRAPE_INTERVAL);
   const step = target.interval === '$__rate_interval' ? rateInterval : view.step;
-  const values = { ...view.variables, __interval: `${view.step}s`, __rate_interval: `${rateInterval}s`, __range: `${Math.round(view.to - view.from)}s` };
+  const values = { ...view.variables, __interval: `${view.step}s`, __rate_interval: `${rateInterval}s`, __rate_interval_ms: rateInterval * 1000, __range: `${Math.round(view.to - view.from)}s` };
   const expression = target.expr.replace(/\$(\w+)/g, (word, name) => values[name] ?? (name === '1' ? word : '.+'));
   const aligned = (time) => Math.floor(time / step) * step;
   const [path, times] = target.instant

@@ -48,6 +48,7 @@ await tile('cluster', 'Backends and checks down', 'orange 1');
 await tile('cluster', 'VIPs without a spare', 'orange 2');
 await tile('service', 'Backends up', 'green 100%');
 await tile('failover', 'Held by', 'blue ha1');
+await tile('failover', 'Takeovers', 'blue 2');
 await tile('service', 'Turned away', 'green 0 c/s');
 await tile('service', 'Silent backends', 'orange 1');
 
@@ -56,12 +57,11 @@ const table = (board, title, names, expected) => expect(board, 'table', title, (
   const cells = (row) => names.map((name) => word(row[columns.indexOf(name)] ?? { text: 'no column' })).join(', ');
   return hiddenFrames ? 'several frames' : rows.map(cells).sort();
 }, expected);
-await table('cluster', 'Nodes', ['node', 'state', 'VIPs held'], ['ha1, green up, 2', 'ha2, orange drain, 0', 'ha3, red down, ']);
+await table('cluster', 'Nodes', ['node', 'state', 'admin', 'VIPs held'], ['ha1, green up, green ready, 2', 'ha2, green up, orange drain, 0', 'ha3, red down, , ']);
 await table('cluster', 'Firing alerts', ['severity', 'alert', 'object'], [
   'orange warning, ChintheBackendDown, web web1', 'orange warning, ChintheBackendSilent, app app2', 'orange warning, ChintheNodeDown, ha3',
 ]);
 await expect('cluster', 'table', 'Nodes', ({ columns, rows }) => rows[0][columns.indexOf('configuration')].text.length, 8);
-await table('cluster', 'Holders now', ['vip', 'holder'], ['vi_1, ha1', 'vi_2, ha1']);
 await table('cluster', "Each node's view of each backend", ['backend', 'ha2'], [
   'app/app1, green up', 'app/app2, green up', 'db/primary, green up', 'db/replica, blue other role', 'web/web1, red down', 'web/web2, green up',
 ]);
@@ -94,14 +94,16 @@ const peaks = (pattern) => ({ series }) => Object.fromEntries(series.filter(({ n
 // Each step puts the events at other places between the points of a graph.
 for (const step of [1, 2, 3, 4, 5]) {
   const changes = { step, from: from - step };
-  await expect('cluster', 'state-timeline', 'Changes and problems', (shown) => Object.values(peaks(/^vi_1 taken over: (?!vacant)/)(shown)), [1, 1], changes);
+  await expect('cluster', 'state-timeline', 'Changes and problems', (shown) => peaks(/^vi_1 taken over: (?!vacant)/)(shown),
+    { 'vi_1 taken over: holder_silent': 1, 'vi_1 taken over: priority': 1 }, changes);
   await expect('cluster', 'state-timeline', 'Changes and problems', peaks(/web1 down|ha1|ha3 is/),
     { 'ha1 is dead': 1, 'ha3 is dead': 1, 'ha1 started': 1, 'web/web1 down': 1 }, changes);
 }
 const above = (limit) => (shown) => Object.entries(peaks(/./)(shown)).filter(([, value]) => value > limit).map(([name]) => name);
-await expect('service', 'timeseries', 'Time to the first byte by backend', above(0.25), ['app/app2']);
+await expect('service', 'timeseries', 'Time to the first byte by backend', (shown) => [...new Set(above(0.25)(shown).map((name) => name.split(' ')[0]))], ['app/app2']);
 await expect('service', 'timeseries', 'Resets and endings without a reply', above(2), ['app/app2 backend_reset']);
-await expect('service', 'timeseries', 'New connections', ({ series }) => series.map(({ name }) => name).sort(), ['app', 'web'], { variables: {} });
+await expect('cluster', 'timeseries', 'New connections', (shown) => above(0)(shown).sort(), ['app', 'node ha1', 'node ha2', 'web']);
+await expect('service', 'timeseries', 'Open connections and their limit', above(100), ['limit of app']);
 
 for (const [name, board] of Object.entries(boards)) {
   // `show` throws if Prometheus refuses a query, or Grafana a transformation.

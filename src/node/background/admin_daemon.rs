@@ -20,8 +20,8 @@ use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::OpenConnection;
 use chinthe_report::admin::{
-    AdoptRequest, AdoptResult, Daemon, OverrideList, OverrideRequest, OverrideResult, ReloadResult,
-    ReloadScope, RequestCounts,
+    AdoptRequest, AdoptResult, Daemon, EventLog, OverrideList, OverrideRequest, OverrideResult,
+    ReloadResult, ReloadScope, RequestCounts,
 };
 use chinthe_report::status::{Connection, ProxyConnections, Service, Status, Summary};
 use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
@@ -42,6 +42,7 @@ pub(crate) struct AdminDaemon {
     pub(crate) pause: watch::Receiver<bool>,
     pub(crate) tracing: Option<Tracing>,
     pub(crate) dropped: log::Dropped,
+    pub(crate) events: EventLog,
 }
 
 impl Daemon for AdminDaemon {
@@ -83,6 +84,7 @@ impl Daemon for AdminDaemon {
             spans_delivered,
             log_lines_dropped: self.dropped.lines(),
             events_dropped: self.dropped.events(),
+            events: self.events.all(),
         };
         snapshot
             .metrics

@@ -326,6 +326,7 @@ fn assemble(
         reload_requests: reload_requests.0.clone(),
         tracing,
         dropped: log.dropped.clone(),
+        events: report.events.log.clone(),
     };
     let resolv_conf = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let names = admin::HostNames::new(&[&identity.name, &ThisHost.hostname()], &resolv_conf);

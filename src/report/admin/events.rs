@@ -104,6 +104,12 @@ impl EventLog {
         (records, false)
     }
 
+    /// All events, in the order of their arrival.
+    pub fn all(&self) -> Vec<Arc<Record>> {
+        let (records, _) = self.select(|_, _| true, usize::MAX);
+        records
+    }
+
     /// The events as one line of JSON each, for the new daemon of an upgrade.
     pub fn save(&self) -> String {
         let store = self.0.borrow();

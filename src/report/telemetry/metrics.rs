@@ -16,17 +16,18 @@ use super::exemplars::Exemplars;
 use super::families::{Families, MetricsFormat, Value as _};
 use super::process::DaemonCounters;
 use super::trace_id::FailoverTrace;
-use super::{haproxy, keepalived, status_metrics};
+use super::{haproxy, keepalived, status_metrics, takeovers};
 use crate::status::Status;
 use chinthe_config::{self as config, Config, Detail};
 use chinthe_core::{BackendId, Transition, VipState};
 
 /// The backends' metrics that show health checks. With `metrics.detail = "holder"`, a node without
 /// a VIP shows only these of its backends.
-const HEALTH_CHECKS: [&str; 3] = [
+const HEALTH_CHECKS: [&str; 4] = [
     "chinthe_backend_up",
     "chinthe_backend_check_up",
     "chinthe_backend_disagreement",
+    "chinthe_backend_state_info",
 ];
 
 /// The metrics of this node. Clones share their counters.
@@ -252,6 +253,7 @@ impl Metrics {
             .values()
             .for_each(|backend| backend.add_to(families));
         status_metrics::add(families, status, daemon);
+        takeovers::add(families, &status.vips, &daemon.events, Timestamp::now());
         if self.options.haproxy_compat {
             haproxy::add(families, status, daemon, &self.backends, &process);
         }

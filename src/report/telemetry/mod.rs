@@ -36,6 +36,7 @@ pub mod record;
 pub mod spans;
 mod status_metrics;
 pub mod syslog;
+mod takeovers;
 pub mod timeline;
 pub mod trace_id;
 

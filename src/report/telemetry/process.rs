@@ -1,5 +1,9 @@
 //! Facts about this process: its version, its environment, and the counters of its reporting.
 
+use std::sync::Arc;
+
+use super::record::Record;
+
 /// The version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The source revision of this program, if the variable `CHINTHE_REVISION` was set at build time.
@@ -8,7 +12,7 @@ pub(super) const REVISION: &str = match option_env!("CHINTHE_REVISION") {
     None => "unknown",
 };
 
-/// The daemon's counters about its own reporting, since its start.
+/// The daemon's counters about its own reporting, since its start, and its events.
 #[derive(Debug, Clone, Default)]
 pub struct DaemonCounters {
     /// Requests to the admin server, by path and HTTP status code.
@@ -21,6 +25,8 @@ pub struct DaemonCounters {
     pub log_lines_dropped: u64,
     /// Events that are missing in the event stream.
     pub events_dropped: u64,
+    /// The stored events of all nodes, in the order of their arrival.
+    pub events: Vec<Arc<Record>>,
 }
 
 /// The value of an environment variable, unless it is empty.

@@ -83,6 +83,11 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
     }
 
     let forwarding = status.forwarding.clone().unwrap_or_default();
+    let proxied = status
+        .services
+        .iter()
+        .filter(|service| !service.is_forwarded);
+    let proxied_connections: u64 = proxied.map(|service| service.connections_active).sum();
 
     families.add_all(
         &[],
@@ -96,6 +101,11 @@ fn add_node(families: &mut Families<'_>, status: &Status, daemon: &DaemonCounter
                 "chinthe_proxy_connections_limit",
                 &status.proxy.connections_limit,
                 "Clients' connections that may be open at once, over all services. Further clients wait in the kernel.",
+            ),
+            (
+                "chinthe_proxy_connections_active",
+                &proxied_connections,
+                "Clients' open connections that count for `chinthe_proxy_connections_limit`: those of all services that the kernel doesn't forward.",
             ),
             (
                 "chinthe_proxy_accept_pauses_total",
@@ -207,6 +217,10 @@ fn add_outages(families: &mut Families<'_>, status: &Status) {
                 vip.outages.get(&name).copied().or(vacancy),
             );
         }
+    }
+    for vip in &status.vips {
+        families.add("chinthe_vip_vacant", &[("vip", &vip.name)], vip.holder.is_none() && is_vacancy_lasting,
+            "Whether no node holds the VIP, as far as this node knows. It counts after 1 s, so a planned move doesn't show.");
     }
 }
 
@@ -454,6 +468,19 @@ fn state_of(backend: &Backend, is_served: bool) -> &'static str {
     }
 }
 
+/// The state of a backend if the result of its health check doesn't show it.
+fn special_state(backend: &Backend) -> Option<&'static str> {
+    if backend.admin == AdminState::Maint {
+        Some("maint")
+    } else if backend.has_other_role {
+        Some("other_role")
+    } else if backend.silent && backend.health == Verdict::Up {
+        Some("silent")
+    } else {
+        None
+    }
+}
+
 fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend, node: &str) {
     let name = [("service", &*service.name), ("backend", &backend.name)];
     let with = |label, value| [name[0], name[1], (label, value)];
@@ -462,6 +489,10 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
     for &state in AdminState::VARIANTS {
         families.add("chinthe_backend_admin_state", &with("state", state.as_str()), state == backend.admin,
             "State that operators have set for the backend: 1 for the current one, 0 for the others.");
+    }
+    if let Some(state) = special_state(backend) {
+        families.add("chinthe_backend_state_info", &with("state", state), 1,
+            "A state of the backend that `chinthe_backend_check_up` doesn't show: `maint`, `other_role` or `silent`; always 1, and no series in another state.");
     }
     for &verdict in Verdict::VARIANTS {
         let members = backend

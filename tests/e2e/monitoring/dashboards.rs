@@ -43,8 +43,9 @@ const COMPAT: &str = "\n[metrics]\nhaproxy_compat = true\nkeepalived_compat = tr
 const CHECK: &str = "\n[[check]]\nname = \"link\"\ninterface = \"eth1\"\n";
 
 /// The values of the dashboards' variables. Job, cluster and instance are "All".
-const VARIABLES: [(&str, &str); 10] = [
+const VARIABLES: [(&str, &str); 11] = [
     ("$__interval", "5s"),
+    ("$__rate_interval_ms", "10000"),
     ("$__rate_interval", "10s"),
     ("$__range", "3m"),
     ("$job", ".+"),
@@ -166,6 +167,12 @@ fn every_query_has_a_result(sandbox: Sandbox) -> Outcome {
         "count(cluster_backend:chinthe_backend_drained:max)",
         2.0,
     )?;
+
+    // The first takeover follows a crash, and the second one is the failback.
+    for (holder, cause) in [("ha2", "resignation"), ("ha1", "priority")] {
+        let series = format!("chinthe_takeover_seconds{{holder='{holder}', cause='{cause}'}}");
+        sees(&series, &format!("count(group by (node) ({series}))"), 3.0)?;
+    }
 
     let missing_seed = format!("ALERTS{{alertname='ChintheNodeDown', node='{}'}}", SEEDS[1]);
     sees("the missing seed", &format!("count({missing_seed})"), 1.0)?;

@@ -13,16 +13,14 @@ use crate::support::harness::{Outcome, Test, is_installed, test_fn};
 use crate::support::program::Program;
 
 pub(super) const TESTS: &[Test] = &[
-    test_fn!(outside the_slowest_takeover_is_one_of_the_range_shown).long(),
+    test_fn!(outside each_takeover_of_the_range_shown_counts_once_with_its_duration).long(),
     test_fn!(a_service_is_down_if_only_its_holder_has_no_backend).long(),
     test_fn!(outside the_tiles_of_cluster_and_node_have_values_without_a_service).long(),
 ];
 
-/// A dashboard shows the second half of the series, which have a sample each minute. Its range
-/// begins between two samples, because only then does Prometheus extrapolate to the start.
-const VARIABLES: [(&str, &str); 7] = [
+/// A dashboard shows the second half of the series, which have a sample each minute.
+const VARIABLES: [(&str, &str); 6] = [
     ("$__range", "10m"),
-    ("$__interval", "1m"),
     ("$__rate_interval", "4m"),
     ("$job", ".+"),
     ("$cluster", ".+"),
@@ -68,41 +66,53 @@ fn assert_tiles(input: &[Value], expected: &[(&str, f64)]) -> Outcome {
     Ok(())
 }
 
-fn the_slowest_takeover_is_one_of_the_range_shown() -> Outcome {
-    // Each history has the takeovers of up to 20 ms, those of up to 500 ms, and the daemon's start.
-    // It begins with an election of 400 ms, long before the range.
-    let histories = [
-        // A fast takeover follows.
-        ("0x14 1x5", "1x14 2x5", "0x20", 0.02),
-        // No takeover follows.
-        ("0x20", "1x20", "0x20", 0.0),
-        // The daemon restarts, and makes a fast takeover before its first scrape.
-        ("1x20", "2x14 1x5", "0x14 890x5", 0.02),
-        // A slow takeover follows, and then a restart resets the counters.
-        ("0x20", "1x11 2x2 0x5", "0x14 890x5", 0.5),
-        // The host reboots, and makes a slow takeover before its first scrape.
+fn each_takeover_of_the_range_shown_counts_once_with_its_duration() -> Outcome {
+    // Each history has the series of its takeovers: the node that exports it, its trace, its values.
+    let histories: [(&[_], _, _); 4] = [
+        // The takeover is before the range, and its series reaches into it.
+        (&[("ha1", "a", "_x8 0.4x4 stale")], 0.0, 0.0),
+        // ha2 restarts after such a takeover, and gets it again.
         (
-            "0x7 stale _x6 0x5",
-            "1x7 stale _x6 1x5",
-            "0x7 stale _x6 890x5",
-            0.5,
+            &[
+                ("ha1", "a", "_x8 0.4x4 stale"),
+                ("ha2", "a", "_x12 0.4 stale"),
+            ],
+            0.0,
+            0.0,
+        ),
+        // Both nodes export a takeover, and ha1 restarts meanwhile.
+        (
+            &[
+                ("ha1", "a", "_x12 0.02 stale 0.02x2 stale"),
+                ("ha2", "a", "_x12 0.02x4 stale"),
+            ],
+            1.0,
+            0.02,
+        ),
+        // A takeover lasts longer than the last bucket of the histogram, and a fast one follows.
+        (
+            &[
+                ("ha1", "a", "_x12 42.5x4 stale"),
+                ("ha1", "b", "_x18 0.02x2"),
+            ],
+            2.0,
+            42.5,
         ),
     ];
-    for (fast, all, start, expected) in histories {
-        let bucket = |bound: &str, values| {
-            let metric = "chinthe_failover_duration_seconds_bucket";
-            let labels = format!("vip='www',phase='total',le='{bound}'");
-            series("ha1", metric, &labels, values)
-        };
-        let input = [
-            bucket("0.02", fast),
-            bucket("0.5", all),
-            bucket("+Inf", all),
-            series("ha1", "process_start_time_seconds", "", start),
-            series("ha1", "chinthe_build_info", "", "1x20"),
-            series("ha1", "chinthe_vip_active", "vip='www'", "1x20"),
+    for (takeovers, count, slowest) in histories {
+        let metric = "chinthe_takeover_seconds";
+        let mut input = vec![
+            series("ha1", metric, "vip='www',cause='none'", "0x20"),
+            series("ha1", "chinthe_ready", "", "1x20"),
         ];
-        assert_tiles(&input, &[("Slowest takeover", expected)])?;
+        for (node, trace, values) in takeovers {
+            let labels = format!("vip='www',cause='shutdown',trace_id='{trace}'");
+            input.push(series(node, metric, &labels, values));
+        }
+        assert_tiles(
+            &input,
+            &[("Takeovers", count), ("Slowest takeover", slowest)],
+        )?;
     }
     Ok(())
 }
@@ -151,6 +161,9 @@ fn the_tiles_of_cluster_and_node_have_values_without_a_service() -> Outcome {
         ("chinthe_build_info", "", "1x20"),
         ("chinthe_member_up", "member='ha1'", "1x20"),
         ("chinthe_vip_active", "vip='www'", "1x20"),
+        ("chinthe_vip_vacant", "vip='www'", "0x20"),
+        ("chinthe_proxy_connections_active", "", "0x20"),
+        ("chinthe_proxy_connections_limit", "", "1000x20"),
         ("chinthe_vip_spare_missing", "vip='www'", "0x20"),
         ("chinthe_outage", "vip='www',service='port 80'", "1x20"),
         (

@@ -241,6 +241,9 @@ fn every_documented_family_is_there_with_its_type() {
             "gauge",
         ),
         ("chinthe_ready", "gauge"),
+        ("chinthe_proxy_connections_active", "gauge"),
+        ("chinthe_vip_vacant", "gauge"),
+        ("chinthe_takeover_seconds", "gauge"),
         ("chinthe_problems", "gauge"),
         ("chinthe_node_problems", "gauge"),
         ("chinthe_node_admin_state", "gauge"),
@@ -446,6 +449,7 @@ fn every_series_exists_from_the_start_at_zero() {
         "chinthe_problems{kind=\"node_not_ready\"}",
         "chinthe_problems{kind=\"vip_without_holder\"}",
         "chinthe_node_problems",
+        "chinthe_vip_vacant",
         "chinthe_backend_admin_state{service=\"myweb\",backend=\"web1\",state=\"ready\"}",
         "chinthe_backend_admin_state{service=\"myweb\",backend=\"web2\",state=\"ready\"}",
         "chinthe_service_backends{service=\"myweb\",state=\"unknown\"}",
@@ -661,6 +665,7 @@ fn the_status_is_shown_as_it_is() {
         spans_delivered: 7,
         log_lines_dropped: 7,
         events_dropped: 3,
+        events: Vec::new(),
     };
     status.majority = Some(Majority {
         expected_nodes: 3,
@@ -837,6 +842,37 @@ fn detail_limits_backend_metrics_to_the_holder_or_removes_them() {
         assert_eq!(some.of("chinthe_service_backends").len(), 6);
         assert_eq!(some.of("chinthe_vip_active").len(), 2);
     }
+}
+
+#[test]
+fn a_recent_takeover_of_any_node_has_its_duration_and_the_cause_of_the_former_holder() {
+    let event = |age: i64, name: &str, term: u32, cause: &str| {
+        let at = Timestamp::now() - jiff::SignedDuration::from_secs(age);
+        let document = serde_json::json!({
+            "timestamp": at.to_string(), "level": "INFO", "event": name, "node": "ha2", "vip": "vi_1",
+            "term": term, "cause": cause, "total_ms": 42_500.0, "trace_id": term.to_string(),
+        });
+        let record = crate::telemetry::Record::read(serde_json::from_value(document).unwrap());
+        Arc::new(record.unwrap())
+    };
+    let daemon = DaemonCounters {
+        events: vec![
+            event(400, "failover.complete", 1, "vacant"),
+            event(30, "vip.released", 1, "shutdown"),
+            event(30, "failover.complete", 2, "resignation"),
+            event(20, "failover.complete", 3, "resignation"),
+        ],
+        ..DaemonCounters::default()
+    };
+    let text = metrics().render(MetricsFormat::Text, &status(), &daemon);
+    let prefix = r#"chinthe_takeover_seconds{vip="vi_1",holder="ha2","#;
+    assert_eq!(
+        Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix(prefix))),
+        [
+            r#"cause="resignation",trace_id="3"} 42.5"#,
+            r#"cause="shutdown",trace_id="2"} 42.5"#
+        ]
+    );
 }
 
 #[test]

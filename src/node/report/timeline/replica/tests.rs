@@ -38,8 +38,13 @@ fn event(name: &str, at: Timestamp) -> Value {
 }
 
 fn stored(replica: &Replica) -> Vec<Record> {
-    let (records, _) = replica.log.select(|_, _| true, usize::MAX);
-    let mut records = Vec::from_iter(records.iter().map(|record| Record::clone(record)));
+    let mut records = Vec::from_iter(
+        replica
+            .log
+            .all()
+            .into_iter()
+            .map(std::sync::Arc::unwrap_or_clone),
+    );
     records.sort_by_key(|record| record.at);
     records
 }
