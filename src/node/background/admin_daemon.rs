@@ -24,7 +24,9 @@ use chinthe_report::admin::{
     ReloadResult, ReloadScope, RequestCounts,
 };
 use chinthe_report::status::{Connection, ProxyConnections, Service, Status, Summary};
-use chinthe_report::telemetry::{DaemonCounters, Event, MetricsFormat, Tracing, log};
+use chinthe_report::telemetry::{
+    DaemonCounters, Event, MetricsFormat, TAKEOVER_EVENTS, Tracing, log,
+};
 use chinthe_wire::service_id;
 
 /// How long a request for the list of connections waits for a silent proxy worker, old daemon or
@@ -84,7 +86,7 @@ impl Daemon for AdminDaemon {
             spans_delivered,
             log_lines_dropped: self.dropped.lines(),
             events_dropped: self.dropped.events(),
-            events: self.events.all(),
+            events: self.events.named(&TAKEOVER_EVENTS),
         };
         snapshot
             .metrics

@@ -5,7 +5,6 @@
 //! events that this one lacks.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -25,11 +24,20 @@ pub type VersionVector = BTreeMap<u64, u64>;
 pub(super) struct Entry {
     /// See [`StoredEvent::id`](super::StoredEvent::id).
     pub(super) id: u64,
-    pub(super) record: Arc<Record>,
-    /// The record as JSON, so that an upgrade takes little time to pass all events on.
-    pub(super) json: String,
+    pub(super) at: Timestamp,
+    pub(super) name: Box<str>,
+    pub(super) node: Box<str>,
+    /// The event as JSON. A [`Record`] needs several times the memory, and an upgrade would have to
+    /// encode it.
+    pub(super) json: Box<str>,
     pub(super) run: u64,
     pub(super) sequence: u64,
+}
+
+impl Entry {
+    pub(super) fn record(&self) -> Option<Record> {
+        Record::read(serde_json::from_str(&self.json).ok()?)
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -68,8 +76,10 @@ impl EventStore {
         self.last_id = microseconds.max(self.last_id + 1);
         self.entries.push_back(Entry {
             id: self.last_id,
-            json: record.json(),
-            record: Arc::new(record),
+            at,
+            name: record.name().into(),
+            node: record.node().into(),
+            json: record.json().into(),
             run,
             sequence,
         });
@@ -91,9 +101,11 @@ impl EventStore {
     pub(super) fn shift(&mut self, step: SignedDuration) {
         let shifted = |at: Timestamp| at.checked_add(step).unwrap_or(at);
         for entry in &mut self.entries {
-            let record = Arc::make_mut(&mut entry.record);
-            record.at = shifted(record.at);
-            entry.json = record.json();
+            entry.at = shifted(entry.at);
+            if let Some(mut record) = entry.record() {
+                record.at = entry.at;
+                entry.json = record.json().into();
+            }
         }
         for last in self.runs.values_mut() {
             last.at = shifted(last.at);
@@ -115,8 +127,7 @@ impl EventStore {
     /// doesn't displace the takeovers and overrides.
     fn remove_most_frequent(&mut self) {
         let frequent = self.counts.iter().max_by_key(|(_, count)| **count);
-        let is_frequent =
-            |entry: &Entry| frequent.is_some_and(|(name, _)| name == entry.record.name());
+        let is_frequent = |entry: &Entry| frequent.is_some_and(|(name, _)| **name == *entry.name);
         // The last event of a run stays, so that each node gets the same version vector.
         let is_removable = |entry: &Entry| {
             let last = self.runs.get(&entry.run);
@@ -135,7 +146,7 @@ impl EventStore {
         let Some(entry) = self.entries.remove(index) else {
             return;
         };
-        let name = entry.record.name();
+        let name = &*entry.name;
         match self.counts.get_mut(name) {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.counts.remove(name),

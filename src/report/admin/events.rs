@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-use super::event_store::{EventStore, VersionVector};
+use super::event_store::{Entry, EventStore, VersionVector};
 use crate::status::Member;
 use crate::telemetry::Record;
 
@@ -89,7 +89,7 @@ impl EventLog {
         &self,
         selected: impl Fn(u64, u64) -> bool,
         max_length: usize,
-    ) -> (Vec<Arc<Record>>, bool) {
+    ) -> (Vec<Record>, bool) {
         let mut records = Vec::new();
         let mut length = 0;
         for entry in &self.0.borrow().entries {
@@ -98,40 +98,55 @@ impl EventLog {
                 if length > max_length {
                     return (records, true);
                 }
-                records.push(Arc::clone(&entry.record));
+                records.extend(entry.record());
             }
         }
         (records, false)
     }
 
-    /// All events, in the order of their arrival.
-    pub fn all(&self) -> Vec<Arc<Record>> {
-        let (records, _) = self.select(|_, _| true, usize::MAX);
-        records
+    /// The events with one of these `names`, in the order of their arrival.
+    pub fn named(&self, names: &[&str]) -> Vec<Record> {
+        let store = self.0.borrow();
+        let named = store
+            .entries
+            .iter()
+            .filter(|entry| names.contains(&&*entry.name));
+        named.filter_map(Entry::record).collect()
     }
 
     /// The events as one line of JSON each, for the new daemon of an upgrade.
     pub fn save(&self) -> String {
         let store = self.0.borrow();
-        let lines = store.entries.iter().flat_map(|entry| [&entry.json, "\n"]);
+        let lines = store.entries.iter().flat_map(|entry| [&*entry.json, "\n"]);
         lines.collect()
     }
 
     /// The stored events with an id above `id`, each with its id, in the order of their arrival.
-    pub(super) fn after(&self, id: u64) -> Vec<(u64, Arc<Record>)> {
+    pub(super) fn after(&self, id: u64) -> Vec<(u64, Record)> {
         let entries = &self.0.borrow().entries;
         let first = entries.partition_point(|entry| entry.id <= id);
         entries
             .range(first..)
-            .map(|entry| (entry.id, Arc::clone(&entry.record)))
+            .filter_map(|entry| Some((entry.id, entry.record()?)))
             .collect()
+    }
+
+    /// The id of the event that has arrived last, and the `count` latest events in the order of time.
+    pub(super) fn latest(&self, count: usize) -> (u64, Vec<Record>) {
+        let store = self.0.borrow();
+        let mut entries = Vec::from_iter(&store.entries);
+        let last_id = entries.last().map_or(0, |entry| entry.id);
+        entries.sort_by_key(|entry| entry.at);
+        let older = entries.len().saturating_sub(count);
+        let records = entries.into_iter().skip(older).filter_map(Entry::record);
+        (last_id, records.collect())
     }
 
     /// The names of the `members` and of all other nodes that have events, in ascending order.
     pub(super) fn nodes(&self, members: &[Member]) -> Vec<String> {
         let store = self.0.borrow();
         let mut names = BTreeSet::from_iter(members.iter().map(|member| member.name.as_str()));
-        names.extend(store.entries.iter().map(|entry| entry.record.node()));
+        names.extend(store.entries.iter().map(|entry| &*entry.node));
         names.into_iter().map(str::to_owned).collect()
     }
 

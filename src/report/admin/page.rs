@@ -20,7 +20,6 @@ use super::http::{Reply, reply, with_header};
 use super::overrides::OverrideList;
 use crate::status::text::vip_state_text;
 use crate::status::{MemberState, ProblemText, Serving, Status};
-use crate::telemetry::Record;
 use crate::telemetry::timeline::{self, Line};
 
 pub(super) const STYLE: &str = "/page.css";
@@ -42,11 +41,7 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
 
 pub(super) fn page(context: &Context, may_write: bool) -> Reply {
     let status = context.daemon.status();
-    let mut stored = context.events.after(0);
-    let last_event = stored.last().map_or(0, |(id, _)| *id);
-    stored.sort_by_key(|(_, record)| record.at);
-    let latest = &stored[stored.len().saturating_sub(MERGED_EVENTS)..];
-    let records = latest.iter().map(|(_, record)| Record::clone(record));
+    let (last_event, records) = context.events.latest(MERGED_EVENTS);
     let mut events = timeline::lines(records, &context.events.nodes(&status.members));
     events.reverse();
     events.truncate(EVENTS);

@@ -47,4 +47,5 @@ pub use metrics::Metrics;
 pub use process::{DaemonCounters, VERSION};
 pub use record::Record;
 pub use spans::{Takeover, Tracing};
+pub use takeovers::TAKEOVER_EVENTS;
 pub use trace_id::FailoverTrace;

@@ -1,7 +1,5 @@
 //! Facts about this process: its version, its environment, and the counters of its reporting.
 
-use std::sync::Arc;
-
 use super::record::Record;
 
 /// The version of this program.
@@ -25,8 +23,8 @@ pub struct DaemonCounters {
     pub log_lines_dropped: u64,
     /// Events that are missing in the event stream.
     pub events_dropped: u64,
-    /// The stored events of all nodes, in the order of their arrival.
-    pub events: Vec<Arc<Record>>,
+    /// The [events of takeovers](super::TAKEOVER_EVENTS) on all nodes, in the order of their arrival.
+    pub events: Vec<Record>,
 }
 
 /// The value of an environment variable, unless it is empty.

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
@@ -15,16 +14,16 @@ use super::record::Record;
 use crate::status::Vip;
 use chinthe_core::Cause;
 
+/// The names of the events that describe a takeover.
+pub const TAKEOVER_EVENTS: [&str; 2] = [RELEASED, COMPLETE];
+const RELEASED: &str = "vip.released";
+const COMPLETE: &str = "failover.complete";
+
 /// The age at which a takeover has a series. By its beginning, the former holder's event has arrived.
 const AGE: Range<SignedDuration> = SignedDuration::from_secs(1)..SignedDuration::from_mins(5);
 
 /// Adds `chinthe_takeover_seconds` for the `events` of the timeline.
-pub(super) fn add(
-    families: &mut Families<'_>,
-    vips: &[Vip],
-    events: &[Arc<Record>],
-    now: Timestamp,
-) {
+pub(super) fn add(families: &mut Families<'_>, vips: &[Vip], events: &[Record], now: Timestamp) {
     let mut add = |[vip, holder, cause, trace_id]: [&str; 4], seconds: f64| {
         let labels = [
             ("vip", vip),
@@ -42,7 +41,7 @@ pub(super) fn add(
     let mut takeovers = BTreeMap::new();
     for event in events {
         let milliseconds = event.fields.get("total_ms").and_then(Value::as_f64);
-        if event.name() == "failover.complete"
+        if event.name() == COMPLETE
             && AGE.contains(&now.duration_since(event.at))
             && let Some(milliseconds) = milliseconds
         {
@@ -67,7 +66,7 @@ fn text<'a>(event: &'a Record, field: &str) -> &'a str {
 
 /// Why the former holder has released the VIP. Without such an event, the new holder's cause: the
 /// guard of a crashed daemon resigns without one.
-fn cause<'a>(takeover: &'a Record, events: &'a [Arc<Record>]) -> &'a str {
+fn cause<'a>(takeover: &'a Record, events: &'a [Record]) -> &'a str {
     let own_cause = text(takeover, "cause");
     if own_cause != Cause::Resignation.as_str() {
         return own_cause;
@@ -75,7 +74,7 @@ fn cause<'a>(takeover: &'a Record, events: &'a [Arc<Record>]) -> &'a str {
     let term = |event: &Record| event.fields.get("term").and_then(Value::as_u64);
     let former_term = term(takeover).and_then(|term| term.checked_sub(1));
     let release = events.iter().rfind(|event| {
-        event.name() == "vip.released"
+        event.name() == RELEASED
             && text(event, "vip") == text(takeover, "vip")
             && term(event) == former_term
     });

@@ -122,12 +122,12 @@ impl Replica {
     pub(super) fn next_push(&mut self) -> Vec<u8> {
         let is_new = |run, sequence| run == self.run && sequence > self.pushed;
         let (records, has_more) = self.log.select(is_new, MAX_BATCH_LENGTH);
-        self.pushed = match records.last().and_then(|record| record.position()) {
+        self.pushed = match records.last().and_then(Record::position) {
             Some((_, sequence)) if has_more => sequence,
             _ => self.sequence,
         };
         encode(&Message::Push(
-            records.iter().map(|record| record.document()).collect(),
+            records.iter().map(Record::document).collect(),
         ))
     }
 
@@ -182,7 +182,7 @@ impl Replica {
                     |run, sequence| versions.get(&run).is_none_or(|last| sequence > *last);
                 let (records, has_more) = self.log.select(is_missing, MAX_BATCH_LENGTH);
                 Some(encode(&Message::Reply {
-                    events: records.iter().map(|record| record.document()).collect(),
+                    events: records.iter().map(Record::document).collect(),
                     fingerprint: self.fingerprint(),
                     has_more,
                 }))

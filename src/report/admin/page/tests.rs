@@ -8,6 +8,7 @@ use super::*;
 use crate::admin::overrides::{OverrideEntry, OverrideSetting};
 use crate::status::tests::{SAMPLE, report};
 use crate::status::{Backend, Candidate, Member, Problem, Verdict};
+use crate::telemetry::Record;
 use chinthe_core::OverrideTarget;
 
 fn status() -> Status {

@@ -853,7 +853,7 @@ fn a_recent_takeover_of_any_node_has_its_duration_and_the_cause_of_the_former_ho
             "term": term, "cause": cause, "total_ms": 42_500.0, "trace_id": term.to_string(),
         });
         let record = crate::telemetry::Record::read(serde_json::from_value(document).unwrap());
-        Arc::new(record.unwrap())
+        record.unwrap()
     };
     let daemon = DaemonCounters {
         events: vec![

@@ -38,13 +38,7 @@ fn event(name: &str, at: Timestamp) -> Value {
 }
 
 fn stored(replica: &Replica) -> Vec<Record> {
-    let mut records = Vec::from_iter(
-        replica
-            .log
-            .all()
-            .into_iter()
-            .map(std::sync::Arc::unwrap_or_clone),
-    );
+    let (mut records, _) = replica.log.select(|_, _| true, usize::MAX);
     records.sort_by_key(|record| record.at);
     records
 }
