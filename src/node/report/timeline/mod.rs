@@ -17,11 +17,13 @@ use crate::cluster::clock_offsets::STEP;
 use crate::cluster::gossip_keys;
 use chinthe_peers::gossip::{Directory, EventSender};
 use chinthe_report::admin::EventLog;
-use chinthe_report::telemetry::log;
+use chinthe_report::telemetry::{Record, log};
 use chinthe_wire::random;
 
 /// The shortest time between two pushes of this node's events.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);
+/// A message that seems to have been on its way for longer than this is ignored.
+const LONGEST_TRANSIT: SignedDuration = SignedDuration::from_secs(1);
 /// How many messages of peers can wait. A later request repairs the loss of further ones.
 const QUEUE_MESSAGES: usize = 256;
 
@@ -127,8 +129,7 @@ impl Task {
         loop {
             tokio::select! {
                 Some(record) = self.own.queue.recv() => {
-                    self.follow_clock();
-                    self.replica.add_own(record);
+                    self.store(record);
                     self.store_queued_events();
                 }
                 Some(received) = messages.recv() => self.answer(&received),
@@ -151,8 +152,15 @@ impl Task {
 
     fn store_queued_events(&mut self) {
         while let Ok(record) = self.own.queue.try_recv() {
-            self.replica.add_own(record);
+            self.store(record);
         }
+    }
+
+    fn store(&mut self, mut record: Record) {
+        self.follow_clock();
+        // The clock may have been set back while the event was in the queue.
+        record.at = record.at.min(Timestamp::now());
+        self.replica.add_own(record);
     }
 
     /// Moves the stored events along with a step of the wall clock, so that new ones come after them.
@@ -179,21 +187,41 @@ impl Task {
             ahead,
         } = received;
         let now = Timestamp::now();
-        if let Some(answer) = self.replica.receive(*from, message, *ahead, now) {
-            self.sender.send(&answer, &[*from]);
+        let Some((sent_at, message)) = message.split_first_chunk() else {
+            return;
+        };
+        // After a step of either clock, `ahead` is wrong until the sender's next advertisement. A
+        // later request gets the events again.
+        let sent_at = SignedDuration::from_micros(i64::from_le_bytes(*sent_at));
+        if (now.as_duration() - sent_at + *ahead).abs() > LONGEST_TRANSIT {
+            return;
         }
+        if let Some(answer) = self.replica.receive(*from, message, *ahead, now) {
+            self.send(&answer, &[*from]);
+        }
+    }
+
+    /// Sends a message after the time of the wall clock that its events refer to: microseconds since
+    /// the epoch, in eight bytes.
+    fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
+        let (wall, woke_at) = self.clocks;
+        let elapsed = SignedDuration::try_from(woke_at.elapsed()).unwrap_or_default();
+        let sent_at = wall.checked_add(elapsed).unwrap_or(wall).as_microsecond();
+        let bytes = [&sent_at.to_le_bytes(), message].concat();
+        self.sender.send(&bytes, recipients);
     }
 
     fn push(&mut self) {
         let peers = Vec::from_iter(self.peers.borrow().iter().map(|peer| peer.address));
-        self.sender.send(&self.replica.next_push(), &peers);
+        let push = self.replica.next_push();
+        self.send(&push, &peers);
     }
 
     fn request_events(&mut self) {
         let peers = self.peers.borrow().clone();
         let random = usize::from_le_bytes(random());
         if let Some((peer, request)) = self.replica.next_request(&peers, random) {
-            self.sender.send(&request, &[peer]);
+            self.send(&request, &[peer]);
         }
     }
 }
