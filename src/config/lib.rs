@@ -64,6 +64,6 @@ pub use self::model::{
     MAX_BACKENDS, MAX_CHECKS, MAX_NODES, MAX_RANGE_PORTS, MAX_ROUTES, MAX_SHARED_PORTS,
     MAX_SPREAD_PORTS, MAX_VIP_ADDRESSES, MAX_VIPS, Metrics, MysqlLogin, NodePort, Notify, Pattern,
     PerNode, Protocol, Proxy, Route, ServedPorts, Service, SharedPort, SpreadBy, Step, TUNNEL,
-    Timeouts, TlsOptions, Track, Transport, Vip, VipAddress, Vrrp, includes,
+    Timeouts, TlsOptions, Track, Transport, Vip, VipAddress, Vrrp, includes, is_admitted,
 };
 pub use self::resolve::parse;

@@ -70,7 +70,7 @@ pub struct Service {
 impl Service {
     /// Whether `allow` is empty, or has this client.
     pub fn allows(&self, client: IpAddr) -> bool {
-        self.allow.is_empty() || self.allow.iter().any(|network| network.contains(&client))
+        is_admitted(client, &self.allow, &[])
     }
 
     /// Whether connections from this address must send a PROXY header, which names the real client.
@@ -82,9 +82,16 @@ impl Service {
 
     /// Whether a connection from this address is that of a client which `allow` and `deny` admit.
     pub fn admits_directly(&self, address: IpAddr) -> bool {
-        let is_denied = self.deny.iter().any(|network| network.contains(&address));
-        self.allows(address) && !is_denied && !self.is_proxy(address)
+        is_admitted(address, &self.allow, &self.deny) && !self.is_proxy(address)
     }
+}
+
+/// Whether a service with these networks in `allow` and `deny` admits a client. An empty `allow` has
+/// all clients, and `deny` takes precedence.
+#[inline]
+pub fn is_admitted(client: IpAddr, allow: &[IpNet], deny: &[IpNet]) -> bool {
+    let is_in = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&client));
+    (allow.is_empty() || is_in(allow)) && !is_in(deny)
 }
 
 /// `service.timeout`

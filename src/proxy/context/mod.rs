@@ -32,7 +32,7 @@ use crate::model::source::{Source, SourceLimits};
 use crate::ports::SourcePorts;
 use crate::socket::connect::ConnectTime;
 use crate::socket::flow::TransferBuffers;
-use chinthe_config::{self as config, IpNet, Timeouts};
+use chinthe_config::{self as config, Timeouts};
 use chinthe_core::{BackendId, EndpointId, PoolTarget, ServiceId, Time};
 
 pub(crate) struct WorkerContext {
@@ -187,8 +187,7 @@ impl WorkerContext {
         address: IpAddr,
     ) -> Result<Option<SourcePermit>, Rejection> {
         let ServicePlan { allow, deny, .. } = &self.plan.services[service.position()];
-        let is_in = |networks: &[IpNet]| networks.iter().any(|network| network.contains(&address));
-        if !allow.is_empty() && !is_in(allow) || is_in(deny) {
+        if !chinthe_config::is_admitted(address, allow, deny) {
             return Err(Rejection::NotAllowed);
         }
         let source = address.into();
