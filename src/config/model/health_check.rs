@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use chinthe_core::ProxyHeader;
+use chinthe_core::{CheckFailure, ProxyHeader};
 
 use super::steps::Step;
 use super::words::MysqlLogin;
@@ -53,6 +53,14 @@ pub struct HealthCheck {
     pub tests_role: bool,
     /// How long the share of a backend grows after it is up again; zero for not at all.
     pub slow_start: Duration,
+}
+
+impl HealthCheck {
+    /// Whether the check has failed only because the server has another role than the check asks for,
+    /// such as replica instead of primary. That needs `tests_role` or `passes_on = "one"`, and a reply.
+    pub fn shows_other_role(&self, failure: &CheckFailure) -> bool {
+        (self.tests_role || self.passes_on_one) && failure.is_reply()
+    }
 }
 
 /// `service.check.type`

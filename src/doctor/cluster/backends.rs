@@ -130,20 +130,22 @@ fn judge(service: &Service, results: &Results) -> Vec<Finding> {
         };
         let failure: &CheckFailure = result.as_ref().err()?;
         let message = format!("{subject} fails its health check: {failure}");
-        let may_have_other_role =
-            backend.check.passes_on_one || backend.check.tests_role && !all_fail;
+        // With `passes_on = "one"`, the backend that serves may be on another node.
+        let may_be_served = !all_fail || backend.check.passes_on_one;
         let hint = if failure.is_reply() {
             "compare `check` with what the backend serves"
         } else {
             "start its program, open its port for this node, or look at this node's routes"
         };
-        Some(if may_have_other_role && failure.is_reply() {
-            Finding::ok(format!("{subject} has another role: {failure}"))
-        } else if all_fail {
-            Finding::error(message, hint)
-        } else {
-            Finding::warning(message, hint)
-        })
+        Some(
+            if may_be_served && backend.check.shows_other_role(failure) {
+                Finding::ok(format!("{subject} has another role: {failure}"))
+            } else if all_fail {
+                Finding::error(message, hint)
+            } else {
+                Finding::warning(message, hint)
+            },
+        )
     });
     findings
         .map(|finding| finding.about(Topic::Backend))

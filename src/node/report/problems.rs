@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::snapshot::{Snapshot, is_other_role, other_role};
+use super::snapshot::{Snapshot, other_role};
 use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use crate::cluster::roster;
@@ -797,7 +797,7 @@ impl Search<'_> {
     /// Reports each dead server behind the name of a backend that is still up.
     fn in_addresses(&mut self, service: &Service, configured: &config::Backend, backend: &Backend) {
         for (address, failure) in backend.failed_addresses() {
-            if backend.admin() == AdminState::Ready && !is_other_role(configured, failure) {
+            if backend.admin() == AdminState::Ready && !configured.check.shows_other_role(failure) {
                 self.found.push(Problem::BackendAddressDown {
                     backend: (service, backend).into(),
                     address,

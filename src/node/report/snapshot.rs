@@ -772,12 +772,7 @@ pub(super) fn other_role<'a>(
 ) -> Option<&'a CheckFailure> {
     backend
         .failure()
-        .filter(|failure| is_other_role(configured, failure))
-}
-
-/// Whether a check has failed only because the server has another role than the check tests for.
-pub(super) fn is_other_role(configured: &config::Backend, failure: &CheckFailure) -> bool {
-    configured.check.tests_role && failure.is_reply()
+        .filter(|failure| configured.check.shows_other_role(failure))
 }
 
 /// `None` if these milliseconds since the epoch are out of range.

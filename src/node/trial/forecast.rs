@@ -163,8 +163,7 @@ fn sum_up(
         }
         match results.backends.get(&backend.id) {
             Some(Some(Err(failure))) => {
-                let tests_role = backend.check.tests_role || backend.check.passes_on_one;
-                sum.has_fault |= !(tests_role && failure.is_reply());
+                sum.has_fault |= !backend.check.shows_other_role(failure);
                 sum.failures
                     .push(format!("`{name}` ({}): {failure}", backend.address));
             }

@@ -547,7 +547,7 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
             (
                 "chinthe_backend_unavailable",
                 &backend.has_other_role,
-                "Whether the backend is down only because it has another role than a check with `tests_role` asks for.",
+                "Whether the backend is down only because it has another role than its check asks for, with `tests_role` or `passes_on`.",
             ),
             (
                 "chinthe_backend_disagreement",

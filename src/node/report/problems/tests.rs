@@ -492,6 +492,23 @@ fn a_backend_that_fails_its_check_is_a_note_only_with_another_role_while_another
 }
 
 #[test]
+fn a_reply_that_fails_a_check_for_one_node_shows_another_role() {
+    let check = "check = { type = 'http', passes_on = 'one' }\npath_check";
+    for (failure, has_other_role) in [
+        (CheckFailure::Status(503), true),
+        (CheckFailure::Refused, false),
+    ] {
+        let mut pair = Pair::with(&[("path_check", check)]);
+        pair.check(1, Some(&failure));
+        let status = pair.own.status(&pair.counters, &[], pair.own.now);
+        assert_eq!(
+            status.services[0].backends[0].has_other_role,
+            has_other_role
+        );
+    }
+}
+
+#[test]
 fn a_dead_server_behind_a_name_is_a_problem_and_a_new_one_or_a_replica_is_not() {
     let mut pair = Pair::with_name();
     pair.resolve(&["10.0.0.1:80", "10.0.0.2:80"]);
