@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use chinthe_core::{ServiceId, Tracked};
+use chinthe_core::{CheckId, Contribution, ServiceId, Tracked, Weight};
 
 use super::admin::Admin;
 use super::checks::{Check, CheckKind};
@@ -86,6 +86,27 @@ impl Config {
     pub fn gets_clients(&self, service: ServiceId, serves: impl FnMut(&Vip) -> bool) -> bool {
         let mut vips = self.vips_of(service).peekable();
         vips.peek().is_none() || vips.any(serves)
+    }
+
+    /// Whether the failure of a `[[check]]` is no problem: each VIP that tracks it does so with `reverse`,
+    /// or the `number` in its file changes only priorities and makes no node ineligible.
+    pub fn is_harmless_failure(&self, check: CheckId, number: Option<i16>) -> bool {
+        let tracks = self.vips.iter().flat_map(|vip| &vip.track);
+        let mut tracks = tracks
+            .filter(|track| track.what == Tracked::Check(check))
+            .peekable();
+        let is_tracked = tracks.peek().is_some();
+        is_tracked
+            && tracks.all(|track| {
+                let Some(number) = number else {
+                    return track.reverse;
+                };
+                let weight = Weight {
+                    weight: track.weight,
+                    reverse: track.reverse,
+                };
+                weight.multiplied_by(number) != Contribution::Ineligible
+            })
     }
 
     /// The services with `forward = "kernel"`.

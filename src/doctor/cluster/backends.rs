@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::names::resolve;
 use crate::doctor::{Case, Finding, Level, Topic, as_daemon};
 use chinthe_config::{self as config, Backend, Check, Endpoint, HealthCheckKind, Service};
-use chinthe_core::{CheckFailure, CommandFailure, Tracked};
+use chinthe_core::{CheckFailure, CommandFailure};
 use chinthe_health::{self as health, trial::Results};
 use chinthe_node::trial::{self, Tolerance, Trial};
 
@@ -75,9 +75,11 @@ fn judge_check(case: &Case, check: &Check, results: &Results) -> Finding {
         Some(Err(failure)) => failure,
     };
     let message = format!("check `{name}` fails: {failure}");
-    let mut tracks = case.config.vips.iter().flat_map(|vip| &vip.track);
-    let is_reversed = tracks.any(|track| track.what == Tracked::Check(check.id) && track.reverse);
-    if check.passes_on_one || is_reversed || matches!(failure, CommandFailure::Number(_)) {
+    let number = match failure {
+        CommandFailure::Number(number) => Some(*number),
+        _ => None,
+    };
+    if check.passes_on_one || case.config.is_harmless_failure(check.id, number) {
         Finding::note(message, "that can be intended for this kind of check")
     } else {
         Finding::warning(

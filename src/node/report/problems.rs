@@ -9,11 +9,10 @@ use super::traffic::TrafficWatch;
 use crate::cluster::gossip_keys::{milliseconds_ahead, wall_clock};
 use crate::cluster::roster;
 use chinthe_config::identity::{Host, ThisHost};
-use chinthe_config::{self as config, CheckKind, Config};
+use chinthe_config::{self as config, CheckKind};
 use chinthe_core::{
-    AdminState, BLOCKED_INTERVALS, Backend, Cause, CheckId, CheckResult, CommandFailure,
-    Contribution, Endpoint, Member, MemberState, Quorum, Reason, Service, Tracked, Verdict,
-    VipInstance, VipState, Weight,
+    AdminState, BLOCKED_INTERVALS, Backend, Cause, CommandFailure, Endpoint, Member, MemberState,
+    Quorum, Reason, Service, Tracked, Verdict, VipInstance, VipState,
 };
 use chinthe_proxy::{ConnectionLimit, Counters};
 use chinthe_report::status::{
@@ -345,7 +344,7 @@ impl Search<'_> {
         let is_drained = core.overrides().node(&node.identity.name, *now) != AdminState::Ready;
         if result.verdict != Verdict::Down
             || is_drained
-            || is_harmless(&node.config, check.id, result)
+            || node.config.is_harmless_failure(check.id, result.number)
         {
             return;
         }
@@ -863,26 +862,6 @@ impl Search<'_> {
     fn refuses_unnoticed(&self, backend: &Backend) -> bool {
         backend.settings().has_indirect_check && self.traffic.is_refusing(backend.id())
     }
-}
-
-/// Whether a failing check is no problem: each VIP that tracks it does so with `reverse`, or the
-/// check's number changes only priorities and makes no node ineligible.
-fn is_harmless(config: &Config, check: CheckId, result: CheckResult) -> bool {
-    let tracks = config.vips.iter().flat_map(|vip| &vip.track);
-    let mut tracks = tracks
-        .filter(|track| track.what == Tracked::Check(check))
-        .peekable();
-    tracks.peek().is_some()
-        && tracks.all(
-            |&config::Track {
-                 weight, reverse, ..
-             }| {
-                let excludes = |number| {
-                    Weight { weight, reverse }.multiplied_by(number) == Contribution::Ineligible
-                };
-                result.number.map_or(reverse, |number| !excludes(number))
-            },
-        )
 }
 
 /// The threshold of the alerts for a near limit. The `limit` 0 is none.
