@@ -63,24 +63,28 @@ impl Listener {
     }
 
     pub(crate) fn error(self, error: &io::Error) -> Failure {
-        let address = self.address;
-        match error.kind() {
-            io::ErrorKind::AddrInUse => Failure::new(
-                format!("{address} is in use"),
-                format!(
-                    "`ss -ltnp 'sport = :{}'` shows the program that uses it; with `share_port = true` it can keep the port beside a VIP",
-                    address.port()
-                ),
+        bind_failure(self.address, error)
+    }
+}
+
+/// The message and the hint for a service's address that can't be bound.
+pub(super) fn bind_failure(address: SocketAddr, error: &io::Error) -> Failure {
+    match error.kind() {
+        io::ErrorKind::AddrInUse => Failure::new(
+            format!("{address} is in use"),
+            format!(
+                "`ss -ltnp 'sport = :{}'` shows the program that uses it; with `share_port = true` it can keep the port beside a VIP",
+                address.port()
             ),
-            io::ErrorKind::PermissionDenied => Failure::new(
-                format!("can't listen on {address}: {error}"),
-                "ports below 1024 need CAP_NET_BIND_SERVICE, or root",
-            ),
-            _ => Failure::new(
-                format!("can't listen on {address}: {error}"),
-                "`listen` sets the addresses and ports of a service",
-            ),
-        }
+        ),
+        io::ErrorKind::PermissionDenied => Failure::new(
+            format!("can't listen on {address}: {error}"),
+            "ports below 1024 need CAP_NET_BIND_SERVICE, or root",
+        ),
+        _ => Failure::new(
+            format!("can't listen on {address}: {error}"),
+            "`listen` sets the addresses and ports of a service",
+        ),
     }
 }
 

@@ -35,6 +35,44 @@ pub enum PortState {
     Privileged,
 }
 
+/// A port that a node needs, after an attempt to bind it.
+pub struct TriedPort<'a> {
+    /// What the node needs the port for.
+    pub purpose: PortUse<'a>,
+    /// The address to bind.
+    pub address: SocketAddr,
+    /// The port's state, or the error of the bind.
+    pub state: io::Result<PortState>,
+}
+
+/// Tries the ports of the services and of the admin server on the node with the address `node`. The
+/// running daemon has `own_services` and `own_admin`.
+pub(crate) fn try_configured<'a>(
+    config: &'a Config,
+    node: IpAddr,
+    own_services: &Ports,
+    own_admin: &[SocketAddr],
+) -> Vec<TriedPort<'a>> {
+    let mut ports = Vec::new();
+    for service in &config.services {
+        for &address in &service.listeners {
+            ports.push(TriedPort {
+                purpose: PortUse::Service(&service.name),
+                address,
+                state: try_port(service.transport, address, own_services),
+            });
+        }
+    }
+    for (purpose, address) in admin_ports(config, node) {
+        ports.push(TriedPort {
+            purpose,
+            address,
+            state: try_admin_port(address, own_admin),
+        });
+    }
+    ports
+}
+
 /// The TCP addresses of the admin server on the node with the address `node`.
 pub(crate) fn admin_ports(
     config: &Config,
@@ -47,7 +85,7 @@ pub(crate) fn admin_ports(
 }
 
 /// Finds out whether the admin server could listen at `address`. It listens at `own` now.
-pub(crate) fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
+fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
     // Unlike that of a service, this listener at `[::]` also has the IPv4 port.
     let is_own = |own: &SocketAddr| {
         let has_wildcard = own.ip().is_unspecified() || address.ip().is_unspecified();

@@ -16,7 +16,7 @@ use socket2::{Domain, Socket, Type};
 use super::Node;
 use super::errors::RunError;
 use super::listeners::{self, Listener};
-use super::ports::{PortUse, Ports, admin_ports, node_port_error, overlap, try_admin_port};
+use super::ports::{PortUse, Ports, admin_ports, node_port_error, overlap, try_configured};
 use super::voters::RunningVoters;
 use super::vrf::check_outside_vrf;
 use chinthe_config::{self as config, Config, Failure, Identity, Lint, Secret, Transport};
@@ -193,14 +193,18 @@ pub(crate) fn check_host(
 }
 
 fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Result<(), Failure> {
-    for listener in listeners::configured(config) {
-        listener.check_is_free(&running.ports)?;
-    }
-    for (purpose, address) in admin_ports(config, identity.address) {
-        try_admin_port(address, &running.admin_ports).map_err(|error| match purpose {
-            PortUse::NodePort => node_port_error(address, &error),
-            _ => admin::tcp_failure(address, &error),
-        })?;
+    for port in try_configured(
+        config,
+        identity.address,
+        &running.ports,
+        &running.admin_ports,
+    ) {
+        let Err(error) = port.state else { continue };
+        return Err(match port.purpose {
+            PortUse::NodePort => node_port_error(port.address, &error),
+            PortUse::Admin => admin::tcp_failure(port.address, &error),
+            PortUse::Service(_) | PortUse::Peers => listeners::bind_failure(port.address, &error),
+        });
     }
     Ok(())
 }

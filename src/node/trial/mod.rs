@@ -21,12 +21,11 @@ mod forecast;
 mod verdict;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 
 use self::addresses::UsedAddresses;
 use crate::setup::errors::thread_error;
-use crate::setup::ports::{Ports, admin_ports, try_admin_port, try_port};
+use crate::setup::ports::{Ports, try_configured, try_port};
 use crate::setup::validation::{self, Before};
 use chinthe_config::{
     Backend, Config, Failure, HealthCheck, HealthCheckKind, Identity, Transport, interfaces,
@@ -38,7 +37,7 @@ pub use self::baseline::Baseline;
 pub(crate) use self::client_history::ClientHistory;
 pub use self::verdict::{Tolerance, judge};
 pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
-pub use crate::setup::ports::{PortState, PortUse};
+pub use crate::setup::ports::{PortState, PortUse, TriedPort};
 
 /// Fails if a start, or with a `baseline` a reload, would refuse `config` on this host. Reads its
 /// client certificates into `config`. The secret is left out, because the daemon's environment can
@@ -73,16 +72,6 @@ pub fn removal_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
     judge(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
 }
 
-/// A port that a node needs, after an attempt to bind it.
-pub struct TriedPort<'a> {
-    /// What the node needs the port for.
-    pub purpose: PortUse<'a>,
-    /// The address to bind.
-    pub address: SocketAddr,
-    /// The port's state, or the error of the bind.
-    pub state: io::Result<PortState>,
-}
-
 /// Each port that a node needs, with its state or the error of a bind.
 pub fn try_ports<'a>(
     config: &'a Config,
@@ -104,23 +93,12 @@ pub fn try_ports<'a>(
         address: peers,
         state: try_port(Transport::Udp, peers, &own_peers),
     }];
-    for (purpose, address) in admin_ports(config, identity.address) {
-        ports.push(TriedPort {
-            purpose,
-            address,
-            state: try_admin_port(address, own_admin),
-        });
-    }
-    for service in &config.services {
-        for &address in &service.listeners {
-            let state = try_port(service.transport, address, &own_services);
-            ports.push(TriedPort {
-                purpose: PortUse::Service(&service.name),
-                address,
-                state,
-            });
-        }
-    }
+    ports.extend(try_configured(
+        config,
+        identity.address,
+        &own_services,
+        own_admin,
+    ));
     ports
 }
 
