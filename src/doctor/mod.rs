@@ -321,7 +321,7 @@ impl Case {
 }
 
 /// Runs all checks for the node with this name, or for the one that the host determines. Takes up
-/// to 5 s, or 15 s with slow health checks. It is no error if one of the `later_nodes` doesn't answer.
+/// to 8 s, or 15 s with slow health checks. It is no error if one of the `later_nodes` doesn't answer.
 pub(crate) fn examine(
     file: &Path,
     config: Config,

@@ -10,6 +10,7 @@ use super::vrrp::{is_running, migration_hint};
 use crate::doctor::{Case, Finding, Topic, Traffic, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
+use chinthe_node::trial::{AddressUse, probe_address};
 
 /// A machine answers ARP within milliseconds. The kernel repeats its request after 1 s.
 const TIMEOUT: Duration = Duration::from_millis(1200);
@@ -68,20 +69,21 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
         }
         (None, _) => {}
     }
-    let known_before = neighbour(ip);
-    let answers = send_and_connect(ip);
-    let mac = neighbour(ip);
+    // With a running daemon the addresses of the other nodes are unknown here, but the status
+    // shows conflicts.
+    let lacks_member_macs = case.peers.iter().all(|peer| peer.advertisement.is_none());
+    let is_expected =
+        |mac| member_with(case, vip, mac).is_some() || holder.is_some() && lacks_member_macs;
+    let AddressUse { mac, has_replied } = probe_address(ip, TIMEOUT, is_expected);
     let member = mac.and_then(|mac| member_with(case, vip, mac));
     let hint =
         "choose an address that is free, or stop the program that has it there, such as keepalived";
     match (mac, member, holder) {
         (_, Some(member), _) => Finding::ok(format!("`{name}`: {ip} is held by node `{member}`")),
-        // With a running daemon the addresses of the other nodes are unknown here, but the status
-        // shows conflicts.
-        (_, None, Some(holder)) if case.peers.iter().all(|peer| peer.advertisement.is_none()) => {
+        (_, None, Some(holder)) if lacks_member_macs => {
             Finding::ok(format!("`{name}`: {ip} is held by node `{holder}`"))
         }
-        (_, None, None) if vip.vrrp.is_some() && (answers || mac.is_some()) => Finding::note(
+        (_, None, None) if vip.vrrp.is_some() && (has_replied || mac.is_some()) => Finding::note(
             format!("`{name}`: {ip} is in use, probably by keepalived"),
             migration_hint(vip),
         ),
@@ -89,13 +91,13 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
         (Some(_), None, None) if case.daemon_hangs => {
             Finding::ok(format!("`{name}`: {ip} is in use"))
         }
-        (_, None, None) if !case.has_secret && (answers || mac.is_some()) => Finding::skipped(
+        (_, None, None) if !case.has_secret && (has_replied || mac.is_some()) => Finding::skipped(
             format!(
                 "`{name}`: {ip} is in use, and without the secret it is unknown whether a node holds it"
             ),
             "run this command again when it can read the secret",
         ),
-        (Some(mac), None, _) if answers || known_before.is_none() => {
+        (Some(mac), None, _) if has_replied => {
             let at_peer = case
                 .peers
                 .iter()
@@ -116,7 +118,7 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
             )
             .about(Topic::Stranger)
         }
-        (None, None, _) if answers => {
+        (None, None, _) if has_replied => {
             Finding::error(format!("`{name}`: {ip} is used by another machine"), hint)
                 .about(Topic::Stranger)
         }

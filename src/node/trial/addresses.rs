@@ -1,4 +1,5 @@
-//! Whether a machine outside the cluster has an address that a file adds to a VIP.
+//! Whether a machine outside the cluster has an address that a file adds to a VIP. `doctor` probes
+//! the addresses of all VIPs in the same way.
 //!
 //! The daemon can't send ARP or ND itself. So it sends packets to the address, and looks for the
 //! reply to the kernel's own request in the neighbour table.
@@ -68,17 +69,46 @@ pub(super) fn probe_during<T>(
 }
 
 fn find_owner(ip: IpAddr, baseline: &Baseline) -> Option<Owner> {
+    // A node that has reloaded before this one may hold the address already.
+    let is_member = |mac| baseline.member_macs.contains(&mac);
+    let AddressUse { mac, has_replied } = probe_address(ip, TIMEOUT, is_member);
+    let mac = mac.filter(|mac| !is_member(*mac))?;
+    Some(Owner { mac, has_replied })
+}
+
+/// What the probe of an address has found.
+#[derive(Debug, Clone, Copy)]
+pub struct AddressUse {
+    /// The MAC address that the neighbour table has for the address.
+    pub mac: Option<Mac>,
+    /// A machine with the address has replied during the probe, by IP, ARP or ND.
+    pub has_replied: bool,
+}
+
+/// Finds out which machine has an address. Waits up to `timeout` for a reply by IP. If only an old
+/// entry of the neighbour table names a machine, it waits up to 6 s for the kernel to verify that
+/// entry, unless the machine `is_expected`.
+pub fn probe_address(
+    ip: IpAddr,
+    timeout: Duration,
+    is_expected: impl Fn(Mac) -> bool,
+) -> AddressUse {
     let started_at = Instant::now();
-    let answers = send_and_connect(ip, TIMEOUT);
+    let answers = send_and_connect(ip, timeout);
     loop {
-        let (mac, age) = neighbour(ip)?;
-        // A node that has reloaded before this one may hold the address already.
-        if baseline.member_macs.contains(&mac) || mac == Mac([0; 6]) {
-            return None;
-        }
+        let entry = neighbour(ip).filter(|(mac, _)| *mac != Mac([0; 6]));
+        let Some((mac, age)) = entry else {
+            return AddressUse {
+                mac: None,
+                has_replied: answers,
+            };
+        };
         let has_replied = answers || age <= started_at.elapsed() + TIMEOUT;
-        if has_replied || started_at.elapsed() > STALE_TIMEOUT {
-            return Some(Owner { mac, has_replied });
+        if has_replied || is_expected(mac) || started_at.elapsed() > STALE_TIMEOUT {
+            return AddressUse {
+                mac: Some(mac),
+                has_replied,
+            };
         }
         thread::park_timeout(TIMEOUT);
     }

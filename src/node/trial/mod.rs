@@ -32,7 +32,7 @@ use chinthe_config::{
 };
 use chinthe_health::trial::Results;
 
-pub use self::addresses::send_and_connect;
+pub use self::addresses::{AddressUse, probe_address, send_and_connect};
 pub use self::baseline::Baseline;
 pub(crate) use self::client_history::ClientHistory;
 pub use self::verdict::{Tolerance, judge};
