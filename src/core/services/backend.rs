@@ -246,6 +246,13 @@ impl Backend {
             > 0
     }
 
+    /// Records the time of a client's failed connect to this address.
+    pub(super) fn record_failed_connect(&mut self, address: SocketAddr, now: Time) {
+        for endpoint in self.endpoints_at(Some(address)) {
+            endpoint.record_failed_connect(now);
+        }
+    }
+
     /// Prefers other endpoints after a client's connect to this address has been overdue. Returns
     /// `false` if that changes nothing.
     pub(super) fn record_overdue_connect(&mut self, address: SocketAddr) -> bool {
@@ -260,12 +267,12 @@ impl Backend {
         has_changed
     }
 
-    /// Records that a client has been connected to an address. Returns `false` if the address wasn't
-    /// ejected or overdue.
+    /// Records that a client has been connected to an address. Returns `false` if no connect to it
+    /// had failed or been overdue.
     pub(super) fn record_connection(&mut self, address: SocketAddr, now: Time) -> bool {
         let mut has_changed = false;
         for endpoint in self.endpoints_at(Some(address)) {
-            has_changed |= endpoint.is_avoided();
+            has_changed |= endpoint.awaits_connection();
             endpoint.record_connection(now);
         }
         has_changed
@@ -381,6 +388,16 @@ impl Backend {
         self.endpoints
             .iter()
             .all(|endpoint| endpoint.keeps_failing(&self.settings) || endpoint.advice.is_down)
+    }
+
+    /// Whether the backend is up, and each of its addresses that is up [keeps refusing](Endpoint::keeps_refusing)
+    /// clients.
+    pub fn keeps_refusing(&self, now: Time) -> bool {
+        let mut up = self
+            .endpoints
+            .iter()
+            .filter(|one| one.verdict() == Verdict::Up);
+        self.verdict() == Verdict::Up && up.all(|one| one.keeps_refusing(&self.settings, now))
     }
 
     fn all_endpoints(&mut self) -> impl Iterator<Item = &mut Endpoint> {

@@ -61,6 +61,9 @@ pub struct Endpoint {
     pub(super) is_overdue: bool,
     /// When a client has last been connected although the endpoint was ejected or overdue.
     connected_at: Time,
+    /// When the first and the last client's connect have failed, since one has succeeded or the endpoint
+    /// has come up. The status reports them, and no decision depends on them.
+    failed_connects: Option<(Time, Time)>,
     pub(super) steadiness: Steadiness,
     /// The health checks have counted the endpoint as up before their latest result.
     was_up: bool,
@@ -92,6 +95,11 @@ pub struct Endpoint {
 /// In a slow start, the share of an endpoint grows to its full size in this many equal steps.
 const STEPS: u32 = 10;
 
+/// An endpoint keeps refusing clients if all their connects have failed for this long.
+const REFUSAL_TIME: Duration = Duration::from_secs(10);
+/// A failed connect counts for this long. Without a further client, nothing would show the repair.
+const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
+
 impl Default for Endpoint {
     fn default() -> Self {
         Self {
@@ -103,6 +111,7 @@ impl Default for Endpoint {
             ejected: false,
             is_overdue: false,
             connected_at: Time::ZERO,
+            failed_connects: None,
             steadiness: Steadiness::default(),
             was_up: false,
             last_check_failed: false,
@@ -189,6 +198,9 @@ impl Endpoint {
             return;
         }
         let is_up = self.verdict() == Verdict::Up;
+        if is_up {
+            self.failed_connects = None;
+        }
         let starts_slowly = is_up && self.is_cold && !slow_start.is_zero();
         self.is_cold = !is_up;
         self.step = if starts_slowly { 1 } else { STEPS };
@@ -246,6 +258,39 @@ impl Endpoint {
         self.ejected = false;
         self.is_overdue = false;
         self.connected_at = now;
+        self.failed_connects = None;
+    }
+
+    pub(super) fn record_failed_connect(&mut self, now: Time) {
+        let first = self
+            .recent_failed_connects(now)
+            .map_or(now, |(first, _)| first);
+        self.failed_connects = Some((first, now));
+    }
+
+    fn recent_failed_connects(&self, now: Time) -> Option<(Time, Time)> {
+        self.failed_connects
+            .filter(|(_, last)| now.since(*last) <= REFUSAL_COUNTS_FOR)
+    }
+
+    /// Whether the latest client's connect has failed, at most a minute ago.
+    pub fn has_refused(&self, now: Time) -> bool {
+        self.recent_failed_connects(now).is_some()
+    }
+
+    /// Whether all clients' connects have failed for 10 s, however few they were, at a port that the
+    /// health check doesn't test. A check of the clients' port shows the failure or the repair itself.
+    pub fn keeps_refusing(&self, settings: &BackendSettings, now: Time) -> bool {
+        let Some((first, last)) = self.recent_failed_connects(now) else {
+            return false;
+        };
+        settings.has_indirect_check && last.since(first) >= REFUSAL_TIME
+    }
+
+    /// Whether a successful connect of a client would change the endpoint, so that the proxy has to
+    /// report it.
+    pub(super) fn awaits_connection(&self) -> bool {
+        self.is_avoided() || self.failed_connects.is_some()
     }
 
     /// Whether other endpoints are preferred, because a client's connect has failed or been overdue.
@@ -262,6 +307,7 @@ impl Endpoint {
         self.was_up = self.has_been_up();
         self.health.reset();
         self.equal_since = None;
+        self.failed_connects = None;
         self.ejected = false;
         self.is_overdue = false;
         self.set_cold();

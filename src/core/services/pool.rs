@@ -309,7 +309,7 @@ impl Service {
                     .address()
                     .map(|address| EndpointId::new(address, backend.id()));
                 endpoints.extend(id.zip(Some(state)));
-                if endpoint.is_avoided() {
+                if endpoint.awaits_connection() {
                     avoided.extend(id);
                 }
             }

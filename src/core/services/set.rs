@@ -188,6 +188,12 @@ impl Services {
         now: Time,
         effects: &mut Effects,
     ) {
+        // UDP has no successful connect that could end a series of failed ones. There a closed port
+        // fails the health checks of any type.
+        let position = self.positions.backends.get(&id);
+        if position.is_some_and(|&(service, _)| !self.list[service].is_udp) {
+            self.change_backend(id, |backend| backend.record_failed_connect(address, now));
+        }
         if self.change_backend(id, |backend| backend.eject(address)) == Some(true) {
             self.change_backend(id, |backend| {
                 // A client's failed connection counts as a run only if the health check uses the clients'

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::traffic::TrafficWatch;
-use chinthe_core::{BackendId, Core, Mac, ServiceId, Time, VipId};
+use chinthe_core::{Core, Mac, ServiceId, Time, VipId};
 use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
 use chinthe_wire::seal::Reject;
@@ -44,8 +44,6 @@ pub(crate) struct Incidents {
     main_sources: BTreeMap<ServiceId, Option<Source>>,
     /// When a client of each service was last closed because no backend served it.
     turned_away: BTreeMap<ServiceId, Time>,
-    /// When a client's connection to each backend last failed.
-    failed_connects: BTreeMap<BackendId, Time>,
     /// When a backend of each service last went from down to up.
     risen: BTreeMap<ServiceId, Time>,
     /// For each VIP, the last machine outside the cluster that has answered ARP or ND for it, and
@@ -147,8 +145,6 @@ impl Incidents {
             .retain(|id, _| core.service(*id).is_some());
         self.turned_away.retain(|id, _| core.service(*id).is_some());
         self.risen.retain(|id, _| core.service(*id).is_some());
-        self.failed_connects
-            .retain(|id, _| core.backend(*id).is_some());
     }
 
     /// Records that a backend of the service has become up.
@@ -166,17 +162,6 @@ impl Incidents {
         {
             self.turned_away.insert(service, now);
         }
-    }
-
-    pub(crate) fn record_failed_connect(&mut self, backend: BackendId, now: Time) {
-        self.failed_connects.insert(backend, now);
-    }
-
-    /// Whether a client's connection to the backend has failed lately.
-    pub(crate) fn has_refused(&self, backend: BackendId, now: Time) -> bool {
-        self.failed_connects
-            .get(&backend)
-            .is_some_and(|at| now.since(*at) < 2 * RECENT)
     }
 
     /// When a client of the service was last closed because no backend served it.

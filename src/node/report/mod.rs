@@ -507,7 +507,6 @@ impl Reporter {
         if backend.admin() == AdminState::Maint {
             return;
         }
-        self.incidents.record_failed_connect(id, clock::now());
         if let Some(suppressed) = self.throttle.admit("connect", reason, clock::now()) {
             let service = service.name();
             let backend = backend.name();

@@ -565,10 +565,12 @@ impl Search<'_> {
             return;
         }
 
+        // On a node without clients, no connection could show that a backend accepts them again.
+        let gets_clients = self.gets_clients(configured);
         // The proxy also turns clients away if backends pass their checks but refuse connections.
-        if self.lacks_backend(service)
+        if self.lacks_backend(service, gets_clients)
             || incidents.turns_clients_away(service.id(), *now)
-            || self.is_still_full(service) && self.gets_clients(configured)
+            || self.is_still_full(service) && gets_clients
         {
             let reasons = backends().map(|(configured, backend)| {
                 (
@@ -588,10 +590,19 @@ impl Search<'_> {
             self.in_limits(service, configured);
         }
         self.in_replies(service);
+        if gets_clients {
+            self.in_refusals(service);
+        }
+    }
+
+    /// Reports each backend that passes its health checks, and accepts no client's connection.
+    fn in_refusals(&mut self, service: &Service) {
         for backend in service.backends() {
-            let should_serve =
-                backend.verdict() == Verdict::Up && backend.admin() == AdminState::Ready;
-            if should_serve && incidents.has_refused(backend.id(), *now) {
+            let refuses = |endpoint: &Endpoint| {
+                endpoint.verdict() == Verdict::Up
+                    && endpoint.keeps_refusing(backend.settings(), self.snapshot.now)
+            };
+            if backend.admin() == AdminState::Ready && backend.endpoints().iter().any(refuses) {
                 self.found.push(Problem::BackendRefuses {
                     backend: (service, backend).into(),
                 });
@@ -684,12 +695,10 @@ impl Search<'_> {
     /// A backend whose checks keep failing doesn't work, even if it is not down yet: that takes 8 s on
     /// a dead machine with the default options, and minutes with a long interval. One failed check is
     /// not enough, because a reload of the firewall drops packets for a moment.
-    fn lacks_backend(&self, service: &Service) -> bool {
+    fn lacks_backend(&self, service: &Service, gets_clients: bool) -> bool {
         let works = |backend: &Backend| {
-            backend.weight() > 0
-                && !backend.is_unchecked()
-                && !backend.keeps_failing()
-                && !self.refuses_unnoticed(backend)
+            let refuses = gets_clients && backend.keeps_refusing(self.snapshot.now);
+            backend.weight() > 0 && !backend.is_unchecked() && !backend.keeps_failing() && !refuses
         };
         let is_healthy = service.is_healthy();
         // The pool of a large service takes long to build, and a node at rest needs none.
@@ -831,6 +840,7 @@ impl Search<'_> {
     }
 
     fn why_unusable(&self, configured: &config::Backend, backend: &Backend) -> Unusable {
+        let has_refused = |endpoint: &Endpoint| endpoint.has_refused(self.snapshot.now);
         match (backend.admin(), backend.verdict()) {
             (AdminState::Drain, _) => Unusable::Drained,
             (AdminState::Maint, _) => Unusable::Maintenance,
@@ -846,21 +856,9 @@ impl Search<'_> {
             }
             _ if backend.last_checks_failed() => Unusable::FailedCheck,
             _ if self.traffic.full_backends.contains_key(&backend.id()) => Unusable::Full,
-            _ if self
-                .snapshot
-                .incidents
-                .has_refused(backend.id(), self.snapshot.now) =>
-            {
-                Unusable::Refuses
-            }
-            _ if self.refuses_unnoticed(backend) => Unusable::Refuses,
+            _ if backend.endpoints().iter().any(has_refused) => Unusable::Refuses,
             _ => Unusable::NotTried,
         }
-    }
-
-    /// Whether a backend refuses all clients at a port that its health check doesn't test.
-    fn refuses_unnoticed(&self, backend: &Backend) -> bool {
-        backend.settings().has_indirect_check && self.traffic.is_refusing(backend.id())
     }
 }
 

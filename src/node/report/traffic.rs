@@ -6,16 +6,13 @@ use std::time::Duration;
 use super::incidents::RECENT;
 use chinthe_config::Config;
 use chinthe_core::{BackendId, Core, EndpointId, Time, VipId};
-use chinthe_proxy::{BackendCounters, ConnectFailure, Counters, Streak};
+use chinthe_proxy::{ConnectFailure, Counters, Streak};
 
 /// A backend is silent after this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
 /// To make a backend silent, its unanswered connections must be spread over at least this time.
 /// That excludes a single burst, such as that of a port scanner.
 const SILENT_TIME: Duration = Duration::from_secs(10);
-/// A backend counts as refusing for this long after its last failed connect. Without a further
-/// client, nothing would show its repair.
-const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
 /// A closed connection keeps its source port for this long at most.
 const TIME_WAIT: Duration = Duration::from_secs(66);
 
@@ -32,8 +29,8 @@ pub(crate) struct TrafficWatch {
     shortages: u64,
     /// The addresses of backends that have not replied to their last clients.
     silences: BTreeMap<EndpointId, Silence>,
-    /// The backends to which a connect has ever failed.
-    refusals: BTreeMap<BackendId, Refusals>,
+    /// For each backend for which the proxy has ever found no source port: how often, and when last.
+    port_shortages: BTreeMap<BackendId, (u64, Time)>,
     /// The VIPs whose clients this node served at the last update.
     served: BTreeSet<VipId>,
 }
@@ -53,11 +50,16 @@ impl TrafficWatch {
                 .or_default()
                 .update(*streak, now);
         }
-        self.refusals
+        self.port_shortages
             .retain(|id, _| counters.backends.contains_key(id));
         for (id, counted) in &counters.backends {
-            if counted.connect_failures.iter().any(|count| *count > 0) {
-                self.refusals.entry(*id).or_default().update(counted, now);
+            let count = counted.connect_failures[ConnectFailure::NoPort as usize];
+            let before = self.port_shortages.get(id).map_or(0, |(count, _)| *count);
+            if count > before {
+                self.port_shortages.insert(*id, (count, now));
+            } else if count < before {
+                // The backend has got new counters.
+                self.port_shortages.remove(id);
             }
         }
         let occupied_before = std::mem::take(&mut self.occupied);
@@ -83,11 +85,6 @@ impl TrafficWatch {
             served.map(chinthe_core::VipInstance::id).collect(),
         );
         let has_lost_vip = !before.is_subset(&self.served);
-        if has_lost_vip {
-            for refusals in self.refusals.values_mut() {
-                refusals.period = None;
-            }
-        }
         let counting = self
             .silences
             .iter()
@@ -119,30 +116,15 @@ impl TrafficWatch {
 
     /// Whether the proxy has lately found no source port for the backend.
     pub(crate) fn lacks_ports(&self, backend: BackendId, now: Time) -> bool {
-        self.refusals
+        self.port_shortages
             .get(&backend)
-            .and_then(|refusals| refusals.no_port_at)
-            .is_some_and(|at| now.since(at) < RECENT)
+            .is_some_and(|(_, at)| now.since(*at) < RECENT)
     }
 
     /// Whether the source ports for some backend may still be used up.
     pub(crate) fn may_lack_ports(&self, now: Time) -> bool {
-        let times = self
-            .refusals
-            .values()
-            .filter_map(|refusals| refusals.no_port_at);
-        times
-            .max()
-            .is_some_and(|at| now.since(at) < TIME_WAIT + RECENT)
-    }
-
-    /// Whether all connects to a backend have failed for a while, however few they were.
-    pub(crate) fn is_refusing(&self, backend: BackendId) -> bool {
-        let period = self
-            .refusals
-            .get(&backend)
-            .and_then(|refusals| refusals.period);
-        period.is_some_and(|period| period.last.since(period.first) >= SILENT_TIME)
+        let mut shortages = self.port_shortages.values();
+        shortages.any(|(_, at)| now.since(*at) < TIME_WAIT + RECENT)
     }
 
     pub(crate) fn is_silent(&self, endpoint: EndpointId) -> bool {
@@ -164,59 +146,12 @@ struct Silence {
     period: Option<Period>,
 }
 
-/// A backend's counters at the last update, and its failed connects since the last successful one.
-#[derive(Debug, Default)]
-struct Refusals {
-    successes: u64,
-    failures: u64,
-    period: Option<Period>,
-    /// The connects that have found no source port. They are no failures of the backend.
-    no_ports: u64,
-    no_port_at: Option<Time>,
-}
-
-impl Refusals {
-    fn update(&mut self, counted: &BackendCounters, now: Time) {
-        let no_ports = counted.connect_failures[ConnectFailure::NoPort as usize];
-        if std::mem::replace(&mut self.no_ports, no_ports) < no_ports {
-            self.no_port_at = Some(now);
-        }
-        let failures = counted.connect_failures.iter().sum::<u64>() - no_ports;
-        self.period
-            .take_if(|period| now.since(period.last) > REFUSAL_COUNTS_FOR);
-        if counted.connections == self.successes {
-            extend(
-                &mut self.period,
-                failures.saturating_sub(self.failures),
-                now,
-            );
-        } else {
-            self.period = None;
-        }
-        self.successes = counted.connections;
-        self.failures = failures;
-    }
-}
-
-/// A number of unanswered or failed connections, with the times of the first and the last one.
+/// A number of unanswered connections, with the times of the first and the last one.
 #[derive(Debug, Clone, Copy)]
 struct Period {
     connections: u64,
     first: Time,
     last: Time,
-}
-
-/// Adds connections to a period, or begins one with them.
-fn extend(period: &mut Option<Period>, connections: u64, now: Time) {
-    if connections > 0 {
-        let period = period.get_or_insert(Period {
-            connections: 0,
-            first: now,
-            last: now,
-        });
-        period.connections += connections;
-        period.last = now;
-    }
 }
 
 impl Silence {
@@ -225,7 +160,15 @@ impl Silence {
             *self = Self::default();
         }
         let connections = streak.connections.saturating_sub(self.streak.connections);
-        extend(&mut self.period, connections, now);
+        if connections > 0 {
+            let period = self.period.get_or_insert(Period {
+                connections: 0,
+                first: now,
+                last: now,
+            });
+            period.connections += connections;
+            period.last = now;
+        }
         self.streak = streak;
     }
 }

@@ -267,7 +267,7 @@ problems! {
     LimitNear(service: Option<String>) "limit_near" Note Node after 30 s:
         "A service or a node has more than 80 % of the connections that it may have."
         => service::limit_near;
-    BackendRefuses(backend: BackendName) "backend_refuses" Note Node after 25 s:
+    BackendRefuses(backend: BackendName) "backend_refuses" Note Node after 0 s:
         "Connections of clients to a backend fail again and again, although no health check reports it as down."
         => backend::backend_refuses;
     ReplicaSilent(check: String, failure: CheckFailure) "replica_silent" Note Node after 0 s:

@@ -279,6 +279,20 @@ impl Pair {
         }
     }
 
+    /// Lets a client connect to a backend. Like the proxy, it reports a success only if the pool asks
+    /// for that. The health check that follows a failure passes.
+    fn connect(&mut self, number: u8, succeeds: bool) {
+        let backend = backend_id("myweb", &format!("web{number}"));
+        let address = ([192, 168, 56, 10 + number], 80).into();
+        let pool = self.own.core.pool(service_id("myweb")).unwrap();
+        if !succeeds {
+            self.handle(Input::ConnectFailed { backend, address });
+            self.check(number, None);
+        } else if pool.avoided.contains(&(address, backend).into()) {
+            self.handle(Input::ConnectSucceeded { backend, address });
+        }
+    }
+
     /// Lets two connections fill an address of `web1`.
     fn fill(&mut self, address: &str) {
         let web1 = backend_id("myweb", "web1");
@@ -317,15 +331,8 @@ fn dead_backends_without_a_health_check_stay_an_outage_between_rare_clients() {
     );
     let mut pair = Pair::with(&[unchecked]);
     let connect = |pair: &mut Pair, succeeds: bool| {
-        for name in ["web1", "web2"] {
-            let counted = pair
-                .counters
-                .backends
-                .entry(backend_id("myweb", name))
-                .or_default();
-            counted.connections += u64::from(succeeds);
-            counted.connect_failures[0] += u64::from(!succeeds);
-        }
+        pair.connect(1, succeeds);
+        pair.connect(2, succeeds);
         pair.relay("web1", 30, 0, 0);
         pair.kinds().contains(&"service_without_backend")
     };
@@ -334,6 +341,35 @@ fn dead_backends_without_a_health_check_stay_an_outage_between_rare_clients() {
     assert_eq!(is_reported, [false, true, false, false, true]);
     pair.relay("web1", 35, 0, 0);
     assert_eq!(pair.kinds(), [""; 0], "no client fails any more");
+}
+
+#[test]
+fn a_backend_refuses_after_ten_seconds_of_failed_connects_at_a_port_that_its_check_does_not_test() {
+    let refusing = |check: &str| {
+        let mut pair = Pair::with(&[("path_check", &format!("{check}\npath_check"))]);
+        for _ in 0..2 {
+            pair.connect(1, false);
+            assert_eq!(pair.kinds(), [""; 0], "less than 10 s");
+            pair.run_for(5);
+        }
+        pair.connect(1, false);
+        pair
+    };
+    assert_eq!(refusing("").kinds(), [""; 0], "the check reaches the port");
+    let repairs: [fn(&mut Pair); 3] = [
+        |pair| pair.connect(1, true),
+        |pair| pair.run_for(61),
+        |pair| {
+            pair.check(1, Some(&CheckFailure::Refused));
+            pair.check(1, None);
+        },
+    ];
+    for repair in repairs {
+        let mut pair = refusing("check.port = 8008");
+        assert_eq!(pair.kinds(), ["backend_refuses"]);
+        repair(&mut pair);
+        assert_eq!(pair.kinds(), [""; 0]);
+    }
 }
 
 #[test]
@@ -977,14 +1013,13 @@ fn the_limit_of_the_node_concerns_only_services_of_the_proxy() {
 #[test]
 fn a_backend_that_got_no_client_is_not_blamed() {
     let mut pair = Pair::with(&[("name = 'web2'", "name = 'web2'\nbackup = true")]);
+    pair.connect(1, false);
     let Snapshot { incidents, now, .. } = &mut pair.own;
-    incidents.record_failed_connect(backend_id("myweb", "web1"), *now);
     incidents.record_turned_away(service_id("myweb"), *now);
     assert_eq!(
         pair.messages(),
         [
-            "no backend of `myweb` is usable: `web1` does not accept connections, `web2` was not tried",
-            "connections of `ha1` to `myweb/web1` fail, although no health check reports it as down"
+            "no backend of `myweb` is usable: `web1` does not accept connections, `web2` was not tried"
         ]
     );
     assert_eq!(
