@@ -442,7 +442,7 @@ tests:
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_backend_check_up{cluster="c",node="a",service="s",backend="b1"}', values: 1x15 }
-      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_address_down",subject="s/b1"}', values: 2x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_down",subject="s/b1"}', values: 2x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -454,8 +454,8 @@ tests:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_service_silent{cluster="c",node="a",service="s"}', values: 1x15 }
       - { series: 'chinthe_backend_silent{cluster="c",node="a",service="s",backend="b1"}', values: 1x15 }
-      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_silent",subject="s"}', values: 1x15 }
-      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_silent",subject="s/b1"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_refuses",subject="s/b1"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -468,6 +468,16 @@ tests:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_backend_connections_total{cluster="c",node="a",service="s",backend="b1"}', values: 0x15 }
       - { series: 'chinthe_backend_connect_failures_total{cluster="c",node="a",service="s",backend="b1"}', values: 0+5x15 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheBackendRefuses",service="s",backend="b1"}', value: 1 }
+  - name: a node reports a backend that refuses its rare clients
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_refuses",subject="s/b1"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m

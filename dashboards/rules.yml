@@ -176,12 +176,13 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-limit-near
           dashboard_url: /d/chinthe-node?var-cluster={{ $labels.cluster }}
       - alert: ChintheProblem
-        # The kinds that other alerts cover are left out.
+        # The kinds that other alerts cover are left out. The last line has those of version 0.6.0.
         expr: |
           max by (cluster, node, kind, subject) (chinthe_node_problems{
             kind!~"node_starting|vip_without_holder|vip_conflict|vip_used_elsewhere|service_without_backend|no_majority|no_spare",
             kind!~"peer_refused|member_lost|member_missing|one_way_traffic|path_fails|configuration_differs",
-            kind!~"connection_table_full|out_of_resources|service_silent|backend_silent|backend_down|backend_address_down|lookup_fails"
+            kind!~"connection_table_full|out_of_resources|backend_refuses|backend_down|lookup_fails",
+            kind!~"service_silent|backend_silent|backend_address_down"
           })
         for: 2m
         labels: { severity: warning }
@@ -398,11 +399,15 @@ groups:
 
       # Backends
       - alert: ChintheBackendDown
+        # A node that reports a backend whose checks pass has lost only one address of its name.
         expr: |
           group by (cluster, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_down"})
             unless on (cluster, service, backend) chinthe_backend_check_up == 1
             unless on (cluster, service, backend) chinthe_backend_unavailable == 1
-            or group by (cluster, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_address_down"})
+            or group by (cluster, service, backend) (
+              cluster_node_backend:chinthe_node_problems:max{kind=~"backend_down|backend_address_down"}
+                and on (cluster, node, service, backend) chinthe_backend_check_up == 1
+            )
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -418,6 +423,7 @@ groups:
         expr: |
           group by (cluster, node, service, backend) (cluster_node_backend:chinthe_node_problems:max{kind="backend_down"})
             and on (cluster, service, backend) chinthe_backend_check_up == 1
+            unless on (cluster, node, service, backend) chinthe_backend_check_up == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -446,6 +452,10 @@ groups:
           sum by (cluster, service, backend) (rate(chinthe_backend_connect_failures_total[3m]))
             > sum by (cluster, service, backend) (rate(chinthe_backend_connections_total[3m]))
             unless cluster_backend:chinthe_backend_drained:max == 1
+            or group by (cluster, service, backend) (
+              cluster_node_backend:chinthe_node_problems:max{kind="backend_refuses"}
+                unless on (cluster, service, backend) chinthe_backend_silent == 1
+            )
         for: 4m
         labels: { severity: warning }
         annotations:

@@ -32,6 +32,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use strum::VariantArray;
 
+use crate::cluster::former_problems::FormerProblem;
 use crate::cluster::reload_messages::{Answer, StepRequest};
 use crate::setup::Node;
 use chinthe_config::{Config, MAX_NODES, is_name};
@@ -259,10 +260,14 @@ pub(crate) fn problem_values(problems: &[Problem]) -> impl Iterator<Item = (Stri
         },
         other => other,
     });
+    let sent = shortened.map(|problem| match FormerProblem::of(&problem) {
+        Some(former) => serde_json::json!(former),
+        None => serde_json::json!(problem),
+    });
     write_slots(
         PROBLEM,
         MAX_PROBLEMS,
-        shortened.filter(|problem| write(problem).len() <= MAX_TEXT_LENGTH),
+        sent.filter(|problem| write(problem).len() <= MAX_TEXT_LENGTH),
     )
 }
 
@@ -280,7 +285,9 @@ pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
                 .into_keys()
                 .next()
         };
-        read(values, &key).or_else(|| kind().map(Problem::Other))
+        read(values, &key)
+            .or_else(|| read::<FormerProblem>(values, &key).map(Problem::from))
+            .or_else(|| kind().map(Problem::Other))
     };
     (0..MAX_PROBLEMS).filter_map(in_slot).collect()
 }
@@ -703,6 +710,33 @@ mod tests {
         assert_eq!((read.len(), &read[0]), (2, &fails));
         let message = read[1].describe("ha1").message;
         assert!(message.contains("\"?\n\"?"), "{message}");
+    }
+
+    #[test]
+    fn the_merged_kinds_are_read_and_sent_in_the_form_of_version_0_6_0() {
+        for (json, kind, message) in [
+            (
+                r#"{"service_silent":{"service":"web"}}"#,
+                "service_without_backend",
+                "no backend of `web` replies to the clients of `ha1`",
+            ),
+            (
+                r#"{"backend_silent":{"backend":{"service":"web","backend":"a"},"only_at":null}}"#,
+                "backend_refuses",
+                "`web/a` has sent no reply to the last 10 clients of `ha1`",
+            ),
+            (
+                r#"{"backend_address_down":{"backend":{"service":"web","backend":"a"},"address":"192.0.2.1:80","failure":"Refused"}}"#,
+                "backend_down",
+                "192.0.2.1:80 of `web/a` is down for `ha1`: it refuses connections",
+            ),
+        ] {
+            let value = (format!("{PROBLEM}0"), json.to_owned());
+            let read = problems(&[value.clone()].into());
+            let text = read[0].describe("ha1");
+            assert_eq!((text.kind.as_str(), &*text.message), (kind, message));
+            assert_eq!(problem_values(&read).next(), Some(value));
+        }
     }
 
     #[test]

@@ -146,10 +146,7 @@ fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messag
     let has_events = |kind| {
         matches!(
             kind,
-            ProblemKind::NodeStarting
-                | ProblemKind::BackendDown
-                | ProblemKind::BackendAddressDown
-                | ProblemKind::MemberLost
+            ProblemKind::NodeStarting | ProblemKind::BackendDown | ProblemKind::MemberLost
         )
     };
     let mut present = Messages::new();
@@ -187,10 +184,11 @@ type Addresses = BTreeSet<(BackendName, SocketAddr)>;
 fn emit_address_events(problems: &[Problem], core: &Core, mut before: Addresses) -> Addresses {
     let mut down = Addresses::new();
     for problem in problems {
-        if let Problem::BackendAddressDown {
+        if let Problem::BackendDown {
             backend,
-            address,
-            failure,
+            only_at: Some(address),
+            failure: Some(failure),
+            ..
         } = problem
         {
             let key = (backend.clone(), *address);

@@ -147,8 +147,12 @@ fn at_vips(
 ) -> Option<Outage> {
     let of_nodes = problems.iter().filter_map(|(node, problem)| {
         let (service, outage) = match problem {
+            Problem::ServiceWithoutBackend {
+                service,
+                is_silent: true,
+                ..
+            } => (service, Outage::SilentBackends),
             Problem::ServiceWithoutBackend { service, .. } => (service, Outage::NoBackend),
-            Problem::ServiceSilent { service } => (service, Outage::SilentBackends),
             Problem::PortFull { service } => (service, Outage::Full),
             _ => return None,
         };

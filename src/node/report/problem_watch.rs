@@ -134,6 +134,7 @@ mod tests {
             failure: None,
             is_reached_elsewhere: false,
             has_other_role: false,
+            only_at: None,
         }
     }
 
@@ -199,6 +200,7 @@ mod tests {
         let unserved = |why| Problem::ServiceWithoutBackend {
             service: "myweb".into(),
             backends: Excerpt::from_iter([("web1".into(), why)]),
+            is_silent: false,
         };
         let own = [
             unserved(Unusable::Down),

@@ -16,8 +16,8 @@ use chinthe_core::{
 };
 use chinthe_proxy::{ConnectionLimit, Counters};
 use chinthe_report::status::{
-    BackendName, Checked, InterfaceFault, Problem, ProblemKind, Subject, SubjectKind, Unusable,
-    WrongEntry,
+    BackendName, Checked, Excerpt, InterfaceFault, Problem, ProblemKind, Subject, SubjectKind,
+    Unusable, WrongEntry,
 };
 use chinthe_wire::member_id;
 
@@ -581,6 +581,7 @@ impl Search<'_> {
             self.found.push(Problem::ServiceWithoutBackend {
                 service: configured.name.clone(),
                 backends: reasons.collect(),
+                is_silent: false,
             });
         }
 
@@ -598,15 +599,36 @@ impl Search<'_> {
     /// Reports each backend that passes its health checks, and accepts no client's connection.
     fn in_refusals(&mut self, service: &Service) {
         for backend in service.backends() {
-            let refuses = |endpoint: &Endpoint| {
+            if backend.admin() != AdminState::Ready {
+                continue;
+            }
+            let refusing = backend.endpoints().iter().filter(|endpoint| {
                 endpoint.verdict() == Verdict::Up
                     && endpoint.keeps_refusing(backend.settings(), self.snapshot.now)
-            };
-            if backend.admin() == AdminState::Ready && backend.endpoints().iter().any(refuses) {
-                self.found.push(Problem::BackendRefuses {
-                    backend: (service, backend).into(),
-                });
-            }
+            });
+            let addresses = refusing.filter_map(Endpoint::address).collect();
+            self.add_refusals(service, backend, addresses, false);
+        }
+    }
+
+    /// Reports the `addresses` of a backend that serve no client, as one problem if it has no others.
+    fn add_refusals(
+        &mut self,
+        service: &Service,
+        backend: &Backend,
+        addresses: Vec<SocketAddr>,
+        is_silent: bool,
+    ) {
+        let problem = |only_at| Problem::BackendRefuses {
+            backend: (service, backend).into(),
+            only_at,
+            is_silent,
+        };
+        if addresses.len() == backend.endpoints().len() {
+            self.found.push(problem(None));
+        } else {
+            self.found
+                .extend(addresses.into_iter().map(Some).map(problem));
         }
     }
 
@@ -742,19 +764,8 @@ impl Search<'_> {
             let silent: Vec<_> = addresses
                 .filter(|address| self.traffic.is_silent((*address, backend.id()).into()))
                 .collect();
-            if silent.is_empty() {
-                continue;
-            }
-            has_silent = true;
-            let problem = |only_at| Problem::BackendSilent {
-                backend: (service, backend).into(),
-                only_at,
-            };
-            if silent.len() == backend.endpoints().len() {
-                self.found.push(problem(None));
-            } else {
-                self.found.extend(silent.into_iter().map(Some).map(problem));
-            }
+            has_silent |= !silent.is_empty();
+            self.add_refusals(service, backend, silent, true);
         }
         if !has_silent {
             return;
@@ -762,8 +773,10 @@ impl Search<'_> {
         let pool = self.snapshot.core.pool(service.id()).unwrap_or_default();
         let mut in_use = pool.endpoints_in_use().into_iter();
         if in_use.all(|endpoint| self.traffic.is_silent(endpoint)) {
-            self.found.push(Problem::ServiceSilent {
+            self.found.push(Problem::ServiceWithoutBackend {
                 service: service.name().into(),
+                backends: Excerpt::default(),
+                is_silent: true,
             });
         }
     }
@@ -796,6 +809,7 @@ impl Search<'_> {
                     failure: backend.failure().cloned(),
                     is_reached_elsewhere,
                     has_other_role: role.is_some(),
+                    only_at: None,
                 },
             });
         }
@@ -806,10 +820,13 @@ impl Search<'_> {
     fn in_addresses(&mut self, service: &Service, configured: &config::Backend, backend: &Backend) {
         for (address, failure) in backend.failed_addresses() {
             if backend.admin() == AdminState::Ready && !configured.check.shows_other_role(failure) {
-                self.found.push(Problem::BackendAddressDown {
+                self.found.push(Problem::BackendDown {
                     backend: (service, backend).into(),
-                    address,
-                    failure: failure.clone(),
+                    address: address.to_string(),
+                    failure: Some(failure.clone()),
+                    is_reached_elsewhere: false,
+                    has_other_role: false,
+                    only_at: Some(address),
                 });
             }
         }

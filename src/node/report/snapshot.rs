@@ -641,8 +641,10 @@ impl Snapshot {
             up: self.core.service(service.id)?.is_healthy() == Some(true),
             listen: port_ranges(service),
             outage: None,
-            silent: own.contains(&Problem::ServiceSilent {
+            silent: own.contains(&Problem::ServiceWithoutBackend {
                 service: service.name.clone(),
+                backends: status::Excerpt::default(),
+                is_silent: true,
             }),
             is_forwarded: service.forward == Forward::Kernel,
             is_relayed: service.transport == Transport::Tcp && service.forward == Forward::Proxy,
@@ -700,7 +702,11 @@ impl Snapshot {
             check_period_ms: (configured.check.interval + configured.check.timeout).as_millis()
                 as u64,
             silent: own.iter().any(|problem| match problem {
-                Problem::BackendSilent { backend: name, .. } => *name == (service, backend).into(),
+                Problem::BackendRefuses {
+                    backend: name,
+                    is_silent: true,
+                    ..
+                } => *name == (service, backend).into(),
                 _ => false,
             }),
             traffic: Some(traffic),

@@ -440,8 +440,7 @@ pub struct Service {
     /// Why the service's clients are not served, as far as the problems of all nodes show that.
     #[serde(skip_serializing_if = "is_default")]
     pub outage: Option<Outage>,
-    /// Whether this node reports the problem `service_silent`: no backend replies to the service's
-    /// clients.
+    /// Whether this node reports that no backend replies to the service's clients.
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
     /// Whether the kernel forwards the service's connections: `forward = "kernel"`.
@@ -522,8 +521,7 @@ pub struct Backend {
     /// The longest time between two results of the health check, in milliseconds.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_period_ms: u64,
-    /// Whether this node reports the problem `backend_silent`: the backend has sent its last
-    /// clients no reply.
+    /// Whether this node reports that the backend has sent its last clients no reply.
     #[serde(default, skip_serializing_if = "is_default")]
     pub silent: bool,
     /// The backend's traffic through this node; see [`traffic`](Self::traffic()).

@@ -147,6 +147,7 @@ mod tests {
         let unserved = |why| Problem::ServiceWithoutBackend {
             service: "myweb".into(),
             backends: Excerpt::from_iter([("web1".into(), why)]),
+            is_silent: false,
         };
         assert!(hint(unserved(Unusable::Full)).contains("`max_connections`"));
         assert!(hint(unserved(Unusable::Down)).starts_with("repair"));
@@ -159,6 +160,7 @@ mod tests {
             failure: Some(CheckFailure::Refused),
             is_reached_elsewhere,
             has_other_role: false,
+            only_at: None,
         };
         assert!(hint(down(true)).contains("routes"));
         assert!(hint(down(false)).starts_with("start"));

@@ -156,12 +156,9 @@ problems! {
     AddressPending(vip: String, address: IpAddr) "address_pending" Degraded Node after 1 s:
         "The holder of a VIP has not acquired an address that a reload has added."
         => vip::address_pending;
-    ServiceWithoutBackend(service: String, backends: Excerpt<(String, Unusable)>) "service_without_backend" Degraded Node after 0 s:
-        "No backend of a service is usable, or all that get clients leave repeated health checks at the clients' port without a reply."
+    ServiceWithoutBackend(service: String, backends: Excerpt<(String, Unusable)>, #[serde(default)] is_silent: bool) "service_without_backend" Degraded Node after 0 s:
+        "No backend of a service is usable, or all that get clients send no reply to them, or to repeated health checks at their port."
         => service::service_without_backend;
-    ServiceSilent(service: String) "service_silent" Degraded Node after 0 s:
-        "All backends that get the clients of a service are silent."
-        => service::service_silent;
     NoMajority(cluster: String, majority: Majority) "no_majority" Degraded Cluster after 0 s:
         "Too few nodes are present to hold a VIP."
         => cluster::no_majority;
@@ -222,21 +219,18 @@ problems! {
     PortFull(service: String) "port_full" Degraded Node after 4 s:
         "A service or a port of `local_ports` is full on a node, and its new clients get no reply there."
         => service::port_full;
-    BackendSilent(backend: BackendName, only_at: Option<SocketAddr>) "backend_silent" Degraded Node after 0 s:
-        "Ten clients in a row, over at least 10 s, have sent something to a backend, and have got no byte from it."
-        => backend::backend_silent;
+    BackendRefuses(backend: BackendName, #[serde(default)] only_at: Option<SocketAddr>, #[serde(default)] is_silent: bool) "backend_refuses" Degraded Node after 0 s:
+        "A backend counts as up, but has served no client for 10 s: all connects have failed, or ten clients in a row have sent something and got no byte."
+        => backend::backend_refuses;
     NotifyFailed(vip: String, reason: String) "notify_failed" Degraded Node after 0 s:
         "A command of `notify` has failed for the present state of its VIP, and has not succeeded since."
         => vip::notify_failed;
     CheckFails(check: String, checked: Checked, failure: Option<CommandFailure>, #[serde(default)] passes_only_on_holder: bool) "check_fails" Degraded Node after 0 s:
         "A `[[check]]` fails."
         => check::check_fails;
-    BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool, #[serde(default)] has_other_role: bool) "backend_down" Degraded Node after 0 s:
-        "A backend is down."
+    BackendDown(backend: BackendName, address: String, failure: Option<CheckFailure>, is_reached_elsewhere: bool, #[serde(default)] has_other_role: bool, #[serde(default)] only_at: Option<SocketAddr>) "backend_down" Degraded Node after 0 s:
+        "A backend is down, or one of the addresses of its name is."
         => backend::backend_down;
-    BackendAddressDown(backend: BackendName, address: SocketAddr, failure: CheckFailure) "backend_address_down" Degraded Node after 0 s:
-        "An address of a backend's name is down, while another one is up."
-        => backend::backend_address_down;
     LookupFails(backend: BackendName, name: String, reason: String) "lookup_fails" Degraded Node after 5 s:
         "The name of a backend does not resolve. Its last addresses stay in use until the daemon restarts."
         => backend::lookup_fails;
@@ -267,9 +261,6 @@ problems! {
     LimitNear(service: Option<String>) "limit_near" Note Node after 30 s:
         "A service or a node has more than 80 % of the connections that it may have."
         => service::limit_near;
-    BackendRefuses(backend: BackendName) "backend_refuses" Note Node after 0 s:
-        "Connections of clients to a backend fail again and again, although no health check reports it as down."
-        => backend::backend_refuses;
     ReplicaSilent(check: String, failure: CheckFailure) "replica_silent" Note Node after 0 s:
         "A check with `passes_on = \"one\"` passes on another node, and gets no reply on this one."
         => check::replica_silent;
@@ -315,7 +306,6 @@ impl ProblemKind {
                 | Self::VipConflict
                 | Self::VipUsedElsewhere
                 | Self::ServiceWithoutBackend
-                | Self::ServiceSilent
                 | Self::PathAvoided
                 | Self::NoSpare
                 | Self::NoSparePlanned
@@ -367,7 +357,6 @@ impl Problem {
                 service: Some(service),
             }
             | Self::ServiceWithoutBackend { service, .. }
-            | Self::ServiceSilent { service }
             | Self::ListenerMissing { service, .. }
             | Self::ForwardingBlocked { service, .. }
             | Self::ConnectionLimit { service, .. }
@@ -379,11 +368,9 @@ impl Problem {
             }
             Self::BackendOnNode { backend, .. }
             | Self::FewSourcePorts { backend, .. }
-            | Self::BackendSilent { backend, .. }
             | Self::BackendDown { backend, .. }
-            | Self::BackendAddressDown { backend, .. }
             | Self::LookupFails { backend, .. }
-            | Self::BackendRefuses { backend }
+            | Self::BackendRefuses { backend, .. }
             | Self::BackendUnavailable { backend, .. } => backend.into(),
             Self::PeerRefused { peer, .. } | Self::MemberMissing { peer } => {
                 SubjectKind::Member.named(&peer.name)

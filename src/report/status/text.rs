@@ -628,6 +628,7 @@ myweb                                                     3       0
                     failure: None,
                     is_reached_elsewhere: true,
                     has_other_role: false,
+                    only_at: None,
                 },
             ],
         );

@@ -177,7 +177,7 @@ fn clients_are_served_while_a_name_has_several_addresses_and_changes_them_and_it
     await_event("backend.address_down")?;
     let metrics = ha1.metrics()?;
     for series in [
-        r#"chinthe_node_problems{kind="backend_address_down",subject="myweb/web"} 1"#,
+        r#"chinthe_node_problems{kind="backend_down",subject="myweb/web"} 1"#,
         r#"chinthe_backend_address_up{service="myweb",backend="web",address="192.168.56.11:80"} 0"#,
         r#"chinthe_backend_address_up{service="myweb",backend="web",address="192.168.56.12:80"} 1"#,
     ] {

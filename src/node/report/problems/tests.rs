@@ -587,7 +587,7 @@ fn an_address_family_that_has_never_been_up_is_no_problem() {
         assert_eq!(pair.kinds(), [""; 0]);
         pair.check_address(six, None);
         pair.check_address(six, Some(&failure));
-        assert_eq!(pair.kinds(), ["backend_address_down"]);
+        assert_eq!(pair.kinds(), ["backend_down"]);
     }
 }
 
@@ -841,7 +841,7 @@ fn a_backend_is_silent_after_ten_clients_in_ten_seconds_and_until_its_next_byte(
     }
     assert_eq!(pair.kinds(), [""; 0], "nine clients");
     pair.relay("web1", 1, 1, 0);
-    assert_eq!(pair.kinds(), ["backend_silent"]);
+    assert_eq!(pair.kinds(), ["backend_refuses"]);
     assert_eq!(pair.first_line(), "`ha1` holds `vi_1`. There is 1 problem.");
     pair.relay("web2", 11, 1, 0);
     assert_eq!(
@@ -869,11 +869,11 @@ fn a_backend_is_not_silent_if_it_never_replies_or_gets_no_clients_any_more() {
     pair.relay("web2", 11, 1, 0);
     assert_eq!(
         pair.kinds(),
-        ["service_silent", "backend_silent", "drained"]
+        ["service_without_backend", "backend_refuses", "drained"]
     );
     pair.set_link(LinkState::WithoutAddress);
     pair.relay("web2", 1, 0, 0);
-    assert!(!pair.kinds().contains(&"backend_silent"));
+    assert!(!pair.kinds().contains(&"backend_refuses"));
 }
 
 #[test]
@@ -1151,9 +1151,12 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
             Problem::ServiceWithoutBackend {
                 service: service.into(),
                 backends: status::Excerpt::default(),
+                is_silent: false,
             },
-            Problem::ServiceSilent {
+            Problem::ServiceWithoutBackend {
                 service: service.into(),
+                backends: status::Excerpt::default(),
+                is_silent: true,
             },
             Problem::PortFull {
                 service: service.into(),

@@ -7,8 +7,8 @@ use super::controls::{move_button, state_buttons};
 use crate::admin::overrides::OverrideList;
 use crate::status::text::{bytes_text, reply_time_text, state_text, vip_state_text};
 use crate::status::{
-    AdminState, Backend, BackendName, Member, MemberState, ProblemKind, Service, Status, Subject,
-    Verdict, Vip, VipState, duration_text,
+    AdminState, Backend, Member, MemberState, Problem, Service, Status, Verdict, Vip, VipState,
+    duration_text,
 };
 
 /// With up to this many nodes, each node's verdict on a backend has a column of its own. In larger
@@ -184,16 +184,19 @@ pub(super) fn service(service: &Service, status: &Status, now: Timestamp) -> Mar
     }
 }
 
-/// Whether any node reports the problem `backend_silent`: the backend has sent its last clients no
-/// reply.
+/// Whether any node reports that the backend has sent its last clients no reply.
 fn is_silent(service: &Service, backend: &Backend, status: &Status) -> bool {
-    let name = || BackendName {
-        service: service.name.clone(),
-        backend: backend.name.clone(),
-    };
-    status.problems.iter().any(|problem| {
-        problem.kind == ProblemKind::BackendSilent && problem.subject == Subject::from(&name())
-    })
+    status
+        .problems
+        .iter()
+        .any(|problem| match &problem.details {
+            Some(Problem::BackendRefuses {
+                backend: name,
+                is_silent,
+                ..
+            }) => *is_silent && name.service == service.name && name.backend == backend.name,
+            _ => false,
+        })
 }
 
 /// The columns of a backend that have only this node's figures.

@@ -35,16 +35,24 @@ pub(crate) fn few_source_ports(node: &str, backend: &BackendName, vip: &Option<I
     )
 }
 
-pub(crate) fn backend_silent(
+/// `only_at` is the address of the backend's name that has the problem, unless all have it.
+pub(crate) fn backend_refuses(
     node: &str,
     backend: &BackendName,
     only_at: &Option<SocketAddr>,
+    is_silent: &bool,
 ) -> Wording {
+    let at = list(" at ", only_at, ", ");
+    if !is_silent {
+        return Wording::of_node(
+            format!(
+                "connections of `{node}` to `{backend}`{at} fail, although no health check reports it as down"
+            ),
+            describe_unusable(Unusable::Refuses).1,
+        );
+    }
     Wording::of_node(
-        format!(
-            "`{backend}`{} has sent no reply to the last 10 clients of `{node}`",
-            list(" at ", only_at, ", ")
-        ),
+        format!("`{backend}`{at} has sent no reply to the last 10 clients of `{node}`"),
         &format!(
             "look at the backend and its log; `chinthe drain {backend}` takes it out of service, and a health check that sends a request would do that automatically; \
                 port scanners can cause this if there are no other clients; for a protocol without replies, set `replies = false`"
@@ -72,10 +80,15 @@ pub(crate) fn backend_down(
     failure: &Option<CheckFailure>,
     is_reached_elsewhere: &bool,
     has_other_role: &bool,
+    only_at: &Option<SocketAddr>,
 ) -> Wording {
     let (reason, mut hint) = describe_failure(failure.as_ref(), *is_reached_elsewhere);
     if *has_other_role {
         hint = "no usable backend has the role that the check asks for; promote one, for example to the primary, or correct the `check`".into();
+    }
+    if let Some(address) = only_at {
+        let message = format!("{address} of `{backend}` is down for `{node}`{reason}");
+        return Wording::of_node(message, &hint);
     }
     let down = format!("`{backend}` ({address}) is down");
     if *is_reached_elsewhere {
@@ -85,30 +98,10 @@ pub(crate) fn backend_down(
     }
 }
 
-pub(crate) fn backend_address_down(
-    node: &str,
-    backend: &BackendName,
-    address: &SocketAddr,
-    failure: &CheckFailure,
-) -> Wording {
-    let (reason, hint) = describe_failure(Some(failure), false);
-    let message = format!("{address} of `{backend}` is down for `{node}`{reason}");
-    Wording::of_node(message, &hint)
-}
-
 pub(crate) fn lookup_fails(node: &str, backend: &BackendName, name: &str, reason: &str) -> Wording {
     Wording::of_node(
         format!("`{node}` can't resolve the name of `{backend}` ({name}): {reason}"),
         "look at the name and the name server; the last addresses stay in use, but only until the daemon restarts",
-    )
-}
-
-pub(crate) fn backend_refuses(node: &str, backend: &BackendName) -> Wording {
-    Wording::of_node(
-        format!(
-            "connections of `{node}` to `{backend}` fail, although no health check reports it as down"
-        ),
-        describe_unusable(Unusable::Refuses).1,
     )
 }
 

@@ -7,10 +7,17 @@ use crate::status::problem_details::Unusable;
 use chinthe_config::Failure;
 
 pub(crate) fn service_without_backend(
-    _node: &str,
+    node: &str,
     service: &str,
     backends: &Excerpt<(String, Unusable)>,
+    is_silent: &bool,
 ) -> Wording {
+    if *is_silent {
+        return Wording::of_node(
+            format!("no backend of `{service}` replies to the clients of `{node}`"),
+            "look at the backends, and at whether they expect the PROXY protocol header of `send_proxy`; for a protocol without replies, set `replies = false`",
+        );
+    }
     let mut reasons = backends.text("", ", ", |(backend, why)| {
         format!("`{backend}` {}", describe_unusable(*why).0)
     });
@@ -36,13 +43,6 @@ pub(crate) fn service_without_backend(
     Wording::of_cluster(
         format!("no backend of `{service}` is usable{for_whom}: {reasons}"),
         &hints.join("; "),
-    )
-}
-
-pub(crate) fn service_silent(node: &str, service: &str) -> Wording {
-    Wording::of_node(
-        format!("no backend of `{service}` replies to the clients of `{node}`"),
-        "look at the backends, and at whether they expect the PROXY protocol header of `send_proxy`; for a protocol without replies, set `replies = false`",
     )
 }
 

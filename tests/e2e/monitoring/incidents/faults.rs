@@ -103,7 +103,7 @@ pub(super) fn fail_one_client(it: &mut Recording<'_>) -> Outcome {
 
 pub(super) fn fail_app2(it: &Recording<'_>, behaviour: Behaviour) -> Outcome {
     it.cluster.set_app2(behaviour);
-    it.await_problem(&["ha1"], "backend_silent", "app/app2")
+    it.await_problem(&["ha1"], "backend_refuses", "app/app2")
 }
 
 fn stop_all_backends(it: &mut Recording<'_>) -> Outcome {
