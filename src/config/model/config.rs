@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use chinthe_core::paths::addresses_at;
 use chinthe_core::{CheckId, Contribution, ServiceId, Tracked, Weight};
 
 use super::admin::Admin;
@@ -86,6 +87,18 @@ impl Config {
     pub fn gets_clients(&self, service: ServiceId, serves: impl FnMut(&Vip) -> bool) -> bool {
         let mut vips = self.vips_of(service).peekable();
         vips.peek().is_none() || vips.any(serves)
+    }
+
+    /// Whether a service or a local program gets the clients of the VIP called `vip` at `port`.
+    pub fn has_port(&self, vip: &str, port: u16) -> bool {
+        let Some(vip) = self.vips.iter().find(|known| known.name == vip) else {
+            return false;
+        };
+        let has_service = self.services.iter().any(|service| {
+            let mut addresses = vip.ips().flat_map(|ip| addresses_at(ip, &service.listen));
+            addresses.any(|address| address.port() == port)
+        });
+        has_service || vip.local_ports.contains(&port)
     }
 
     /// Whether the failure of a `[[check]]` is no problem: each VIP that tracks it does so with `reverse`,

@@ -1,6 +1,5 @@
 //! What the node reports: status, problems, explanations, takeovers.
 
-mod closed_ports;
 pub(crate) mod decision_log;
 mod explanation;
 pub(crate) mod failovers;

@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::closed_ports;
 use chinthe_core::Time;
-use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText, Subject};
+use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText, Subject, group_by_cause};
 
 /// The time since when this node has seen each of its current problems, by the problem's kind and
 /// subject.
@@ -70,25 +69,11 @@ pub(crate) fn merge(
     for (_, by_node) in groups {
         let nodes = by_node.keys().map(ToString::to_string).collect();
         if let Some(&problem) = by_node.values().next() {
-            problems.push((problem, problem.describe_shared(nodes, node)));
+            problems.push(problem.describe_shared(nodes, node));
         }
     }
-    // A peer whose messages are refused also looks lost or missing. Report only the refusal, which
-    // is the cause.
-    let refused = problems
-        .iter()
-        .filter(|(_, problem)| problem.kind == ProblemKind::PeerRefused);
-    let refused: Vec<Subject> = refused
-        .map(|(_, problem)| problem.subject.clone())
-        .collect();
-    problems.retain(|(_, problem)| {
-        !matches!(
-            problem.kind,
-            ProblemKind::MemberLost | ProblemKind::MemberMissing
-        ) || !refused.contains(&problem.subject)
-    });
-    problems.sort_by_key(|(_, problem)| (problem.kind.is_consequence(), problem.kind));
-    closed_ports::group(problems, has_port)
+    problems.sort_by_key(|problem| (problem.kind.is_listed_last(), problem.kind));
+    group_by_cause(problems, has_port)
 }
 
 #[cfg(test)]

@@ -95,10 +95,14 @@ impl Search<'_> {
                 .problems(peer_at, self.traffic, snapshot.now),
         );
         for peer in snapshot.missing_nodes() {
-            // A node whose messages are refused is reported only with that reason.
-            let is_refused = found.iter().any(|problem| matches!(problem, Problem::PeerRefused { peer: other, .. } if *other == peer));
-            if !is_refused {
-                found.push(Problem::MemberMissing { peer });
+            let missing = Problem::MemberMissing { peer };
+            // A node whose messages are refused is logged only with that reason.
+            let is_explained = found.iter().any(|cause| {
+                cause.kind() == ProblemKind::PeerRefused
+                    && cause.explains(&missing, &[], |_, _| false)
+            });
+            if !is_explained {
+                found.push(missing);
             }
         }
         if is_near_limit(self.counters.proxied(), self.counters.connections_limit) {

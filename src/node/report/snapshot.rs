@@ -9,7 +9,6 @@ use jiff::Timestamp;
 use crate::cluster::connections::{self, Connections};
 use crate::cluster::roster;
 use crate::cluster::state::ClusterState;
-use crate::report::closed_ports;
 use crate::report::explanation::Explainer;
 use crate::report::incidents::Incidents;
 use crate::report::outages;
@@ -277,7 +276,7 @@ impl Snapshot {
     pub(super) fn all_problems(&self, own: &[Problem], now: Time) -> Vec<ProblemText> {
         let node = &self.node.identity.name;
         let others = self.cluster.problems(&self.core, self.now);
-        let has_port = |vip: &str, port| closed_ports::has_port(&self.node.config, vip, port);
+        let has_port = |vip: &str, port| self.node.config.has_port(vip, port);
         let mut problems = merge(node, own, &others, has_port);
         let age = now.since(self.now);
         if age > MAX_AGE {

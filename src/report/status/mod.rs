@@ -11,6 +11,7 @@
 //! proxy's counters. The JSON has all of it. Readers ignore fields that they do not know, so that
 //! nodes of different versions work together.
 
+mod causes;
 mod connections;
 pub mod explanation;
 mod model;
@@ -26,6 +27,7 @@ mod wording;
 
 pub use chinthe_core::{AdminState, MemberState, Verdict, VipState};
 
+pub use self::causes::group_by_cause;
 pub use self::connections::{Connection, ProxyConnections};
 pub use self::model::*;
 pub use self::outage::Outage;

@@ -84,7 +84,7 @@ impl Problem {
         }
     }
 
-    fn unreachable_node(&self) -> Option<&String> {
+    pub(super) fn unreachable_node(&self) -> Option<&String> {
         let Self::PathFails {
             fault: PathFault::Check { path, .. },
         } = self

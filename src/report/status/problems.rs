@@ -297,8 +297,9 @@ problems! {
 }
 
 impl ProblemKind {
-    /// Whether a problem of this kind is usually the consequence of another problem.
-    pub const fn is_consequence(self) -> bool {
+    /// Whether the status lists problems of this kind after the others, however urgent they are. Their
+    /// hints mostly refer to those others.
+    pub const fn is_listed_last(self) -> bool {
         matches!(
             self,
             Self::NodeNotReady

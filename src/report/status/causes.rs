@@ -1,4 +1,4 @@
-//! The grouping of all reports that one closed port causes, so that the status shows one problem.
+//! Which problem explains which, so that the status and `doctor` show one entry for one cause.
 //!
 //! If a node's port for clients is closed, other nodes report their failed path checks. The node
 //! reports its firewall or its missing listener, and that it takes no VIP back.
@@ -8,10 +8,103 @@
 //!
 //! In both cases a VIP may also have lost its spare node.
 
-use chinthe_config::Config;
+use super::problem_details::{CheckedPath, PathError, PathFault};
+use super::problem_text::ProblemText;
+use super::problems::{Problem, ProblemKind};
 use chinthe_core::Shortage;
-use chinthe_core::paths::addresses_at;
-use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem, ProblemText};
+
+/// Moves each report into `also` of the report that [explains](Problem::explains) it. `has_port` tells
+/// whether the VIP with a name serves clients at a port.
+pub fn group_by_cause(
+    mut reports: Vec<ProblemText>,
+    has_port: impl Fn(&str, u16) -> bool,
+) -> Vec<ProblemText> {
+    let mut index = 0;
+    while index < reports.len() {
+        let mut main = reports.remove(index);
+        let is_explained = |other: &mut ProblemText| match (&main.details, &other.details) {
+            (Some(cause), Some(problem)) => {
+                other.also.is_empty() && cause.explains(problem, &other.nodes, &has_port)
+            }
+            _ => false,
+        };
+        let mut further: Vec<_> = reports.extract_if(..index, is_explained).collect();
+        index -= further.len();
+        further.extend(reports.extract_if(index.., is_explained));
+        // A peer whose messages are refused only looks lost, so those reports would mislead.
+        if main.kind != ProblemKind::PeerRefused {
+            main.also = further;
+        }
+        reports.insert(index, main);
+        index += 1;
+    }
+    reports
+}
+
+impl Problem {
+    /// Whether `other`, which the nodes `seen_by` report, follows from this problem or has the same
+    /// cause. `has_port` tells whether the VIP with a name serves clients at a port.
+    pub fn explains(
+        &self,
+        other: &Self,
+        seen_by: &[String],
+        has_port: impl Fn(&str, u16) -> bool,
+    ) -> bool {
+        if let Some(closed) = ClosedPort::of(self) {
+            return closed.causes(other, seen_by, has_port);
+        }
+        match self {
+            Self::PeerRefused { peer, .. } => match other {
+                Self::MemberLost { member, .. } => *member == peer.name,
+                Self::MemberMissing { peer: missing } => missing.name == peer.name,
+                _ => false,
+            },
+            Self::OneWayTraffic {
+                member: receiver, ..
+            } => match other {
+                Self::OneWayTraffic { member, .. } => member == receiver,
+                // A node that others miss, too, has a problem of its own.
+                Self::MemberLost { .. } | Self::MemberMissing { .. } => {
+                    seen_by == [receiver.as_str()]
+                }
+                Self::NoSpare { missing, .. } => missing.shortage == Shortage::NoMajority,
+                _ => false,
+            },
+            Self::NoMajority { .. } => matches!(
+                other,
+                Self::MemberLost { .. }
+                    | Self::MemberMissing { .. }
+                    | Self::VipWithoutHolder { .. }
+            ),
+            // The holder is lost, and still answers for the address.
+            Self::VipWithoutHolder {
+                is_address_answered: true,
+                ..
+            } => matches!(
+                other,
+                Self::MemberLost { .. }
+                    | Self::VipWithoutHolder {
+                        is_address_answered: true,
+                        ..
+                    }
+            ),
+            // If a service's port is closed on all nodes, each node has such a note.
+            Self::PathCheckBlocked {
+                service,
+                are_clients_seen,
+                ..
+            } => match other {
+                Self::PathCheckBlocked {
+                    service: other_service,
+                    are_clients_seen: are_seen_there,
+                    ..
+                } => service == other_service && are_clients_seen == are_seen_there,
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+}
 
 /// A port at which the path checks of a node fail.
 struct ClosedPort<'a> {
@@ -19,137 +112,38 @@ struct ClosedPort<'a> {
     port: u16,
 }
 
-/// Moves the further reports of each closed port into `also` of the report that shows it best.
-/// `has_port` tells whether the VIP with a name serves clients at a port.
-pub(super) fn group(
-    mut reports: Vec<(&Problem, ProblemText)>,
-    has_port: impl Fn(&str, u16) -> bool,
-) -> Vec<ProblemText> {
-    let mut index = 0;
-    while index < reports.len() {
-        let (main, mut main_text) = reports.remove(index);
-        let has_same_cause = |(problem, text): &mut (&Problem, ProblemText)| {
-            text.also.is_empty()
-                && match closed_client_port(main) {
-                    Some(closed) => closed.causes(problem, text, &has_port),
-                    None => {
-                        has_same_lost_messages(main, problem, text)
-                            || is_same_blocked_check(main, problem)
-                    }
-                }
-        };
-        let mut further: Vec<_> = reports.extract_if(..index, has_same_cause).collect();
-        index -= further.len();
-        further.extend(reports.extract_if(index.., has_same_cause));
-        main_text.also = further.into_iter().map(|(_, text)| text).collect();
-        reports.insert(index, (main, main_text));
-        index += 1;
+impl<'a> ClosedPort<'a> {
+    /// The closed port that a report shows, if it is a failed path check of a node.
+    fn of(problem: &'a Problem) -> Option<Self> {
+        if let Problem::PathFails { fault } = problem
+            && let PathFault::Check {
+                address,
+                path,
+                error,
+                ..
+            } = fault
+            && let CheckedPath::Vip { member, .. } | CheckedPath::Node { member } = path
+            && is_closed(*error)
+        {
+            return Some(Self {
+                node: member,
+                port: address.port(),
+            });
+        }
+        None
     }
-    reports.into_iter().map(|(_, text)| text).collect()
-}
 
-/// Whether `main` shows that messages between nodes don't arrive, and `other` follows from that.
-fn has_same_lost_messages(main: &Problem, other: &Problem, other_text: &ProblemText) -> bool {
-    match main {
-        Problem::OneWayTraffic {
-            member: receiver, ..
-        } => match other {
-            Problem::OneWayTraffic { member, .. } => member == receiver,
-            // A node that others miss, too, has a problem of its own.
-            Problem::MemberLost { .. } | Problem::MemberMissing { .. } => {
-                other_text.nodes == [receiver.as_str()]
-            }
-            Problem::NoSpare { missing, .. } => missing.shortage == Shortage::NoMajority,
-            _ => false,
-        },
-        Problem::NoMajority { .. } => matches!(
-            other,
-            Problem::MemberLost { .. }
-                | Problem::MemberMissing { .. }
-                | Problem::VipWithoutHolder { .. }
-        ),
-        // The holder is lost, and still answers for the address.
-        Problem::VipWithoutHolder {
-            is_address_answered: true,
-            ..
-        } => matches!(
-            other,
-            Problem::MemberLost { .. }
-                | Problem::VipWithoutHolder {
-                    is_address_answered: true,
-                    ..
-                }
-        ),
-        _ => false,
-    }
-}
-
-/// Whether both notes say the same about one service. If its port is closed on all nodes, each
-/// node has such a note.
-fn is_same_blocked_check(main: &Problem, other: &Problem) -> bool {
-    let blocked = |problem: &Problem| match problem {
-        Problem::PathCheckBlocked {
-            service,
-            are_clients_seen,
-            ..
-        } => Some((service.clone(), *are_clients_seen)),
-        _ => None,
-    };
-    blocked(main).is_some() && blocked(main) == blocked(other)
-}
-
-/// Whether a service or a local program gets the clients of the VIP called `vip` at `port`.
-pub(super) fn has_port(config: &Config, vip: &str, port: u16) -> bool {
-    let Some(vip) = config.vips.iter().find(|known| known.name == vip) else {
-        return false;
-    };
-    let has_service = config.services.iter().any(|service| {
-        let mut addresses = vip.ips().flat_map(|ip| addresses_at(ip, &service.listen));
-        addresses.any(|address| address.port() == port)
-    });
-    has_service || vip.local_ports.contains(&port)
-}
-
-/// The closed port that a report shows, if it is a failed path check of a node.
-fn closed_client_port(problem: &Problem) -> Option<ClosedPort<'_>> {
-    if let Problem::PathFails { fault } = problem
-        && let PathFault::Check {
-            address,
-            path,
-            error,
-            ..
-        } = fault
-        && let CheckedPath::Vip { member, .. } | CheckedPath::Node { member } = path
-        && is_closed(*error)
-    {
-        return Some(ClosedPort {
-            node: member,
-            port: address.port(),
-        });
-    }
-    None
-}
-
-/// The other errors occur at an open port, and come from its backends.
-fn is_closed(error: PathError) -> bool {
-    matches!(
-        error,
-        PathError::Refused | PathError::Unreachable | PathError::Silent
-    )
-}
-
-impl ClosedPort<'_> {
     fn causes(
         &self,
         problem: &Problem,
-        text: &ProblemText,
+        seen_by: &[String],
         has_port: impl Fn(&str, u16) -> bool,
     ) -> bool {
-        let is_from_node = text.nodes.contains(self.node);
+        let is_from_node = seen_by.contains(self.node);
         match problem {
             Problem::PathFails { fault } => match fault {
                 PathFault::Check { address, error, .. } => {
-                    text.unreachable.as_ref() == Some(self.node)
+                    problem.unreachable_node() == Some(self.node)
                         && address.port() == self.port
                         && is_closed(*error)
                 }
@@ -170,10 +164,18 @@ impl ClosedPort<'_> {
     }
 }
 
+/// The other errors occur at an open port, and come from its backends.
+fn is_closed(error: PathError) -> bool {
+    matches!(
+        error,
+        PathError::Refused | PathError::Unreachable | PathError::Silent
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use chinthe_report::status::{Excerpt, Majority, MissingSpare};
+    use crate::status::{Excerpt, Majority, MissingSpare};
 
     fn failed_check(member: &str, port: u16) -> Problem {
         Problem::PathFails {
@@ -210,13 +212,10 @@ mod tests {
 
     /// The number of reports in each problem of the status. Only `vi_1` has port 80.
     fn sizes(reports: &[(&str, Problem)]) -> Vec<usize> {
-        let described = reports.iter().map(|(node, problem)| {
-            (
-                problem,
-                problem.describe_shared(vec![(*node).into()], "ha1"),
-            )
-        });
-        let problems = group(described.collect(), |vip, port| vip == "vi_1" && port == 80);
+        let described = reports
+            .iter()
+            .map(|(node, problem)| problem.describe_shared(vec![(*node).into()], "ha1"));
+        let problems = group_by_cause(described.collect(), |vip, port| vip == "vi_1" && port == 80);
         problems
             .iter()
             .map(|problem| problem.reports().count())
