@@ -61,7 +61,7 @@ pub(crate) enum Level {
     Ok,
     /// This user may not find out.
     Skipped,
-    /// `doctor` can't tell whether something is as intended.
+    /// `doctor` can't tell whether something is as intended, or the status has it as a note.
     Note,
     /// The node works, but something is worth a look.
     Warning,
@@ -96,21 +96,10 @@ pub(crate) struct Finding {
     pub(crate) hint: String,
     /// Further findings that have the same cause. Their own `also` is empty.
     also: Vec<Finding>,
-    /// The traffic that this finding shows to be blocked.
+    /// The finding as problems of a status, each with the nodes that see it. They decide which findings
+    /// have the same cause.
     #[serde(skip)]
-    blocked: BTreeSet<Traffic>,
-    /// This finding is only a symptom if an earlier one shows that this traffic is blocked.
-    #[serde(skip)]
-    symptom_of: Option<Traffic>,
-}
-
-/// What a closed port keeps out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Traffic {
-    /// The messages between the nodes.
-    Cluster,
-    /// This node's clients, and the path checks of the other nodes.
-    Clients,
+    problems: Vec<(Problem, Vec<String>)>,
 }
 
 impl Finding {
@@ -121,8 +110,7 @@ impl Finding {
             message: message.to_string(),
             hint: hint.to_string(),
             also: Vec::new(),
-            blocked: BTreeSet::new(),
-            symptom_of: None,
+            problems: Vec::new(),
         }
     }
 
@@ -154,17 +142,33 @@ impl Finding {
         self
     }
 
-    fn possible_symptom_of(mut self, traffic: Traffic) -> Self {
-        self.symptom_of = Some(traffic);
+    /// Adds a problem that this finding shows on `node`.
+    fn showing(mut self, problem: Problem, node: &str) -> Self {
+        self.problems.push((problem, vec![node.to_owned()]));
         self
     }
 
+    /// Whether this is an error that `doctor` has found itself, and that explains a part of `other`.
+    fn explains(&self, other: &Self, config: &Config) -> bool {
+        // The daemon has grouped its own problems.
+        if self.level != Level::Error || self.topic == Topic::Status {
+            return false;
+        }
+        let parts = std::iter::once(other).chain(&other.also);
+        parts
+            .flat_map(|part| &part.problems)
+            .any(|(problem, seen_by)| {
+                self.problems.iter().any(|(cause, _)| {
+                    cause.explains(problem, seen_by, |vip, port| config.has_port(vip, port))
+                })
+            })
+    }
+
     /// Adds this finding to those of earlier checks, so that one cause has one entry.
-    fn add_to(mut self, findings: &mut Vec<Self>) {
-        if let Some(traffic) = self.symptom_of
-            && let Some(cause) = findings
-                .iter_mut()
-                .find(|earlier| earlier.blocked.contains(&traffic))
+    fn add_to(mut self, findings: &mut Vec<Self>, config: &Config) {
+        if let Some(cause) = findings
+            .iter_mut()
+            .find(|earlier| earlier.explains(&self, config))
         {
             let further = std::mem::take(&mut self.also);
             cause.also.push(self);
@@ -180,9 +184,10 @@ impl From<ProblemText> for Finding {
         let level = if problem.kind.degrades() {
             Level::Error
         } else {
-            Level::Warning
+            Level::Note
         };
         Self {
+            problems: Vec::from_iter(problem.details.zip(Some(problem.nodes))),
             also: problem.also.into_iter().map(Self::from).collect(),
             ..Self::new(level, problem.message, problem.hint)
         }
@@ -363,7 +368,7 @@ pub(crate) fn examine(
         daemon::check,
     ];
     for finding in in_parallel(checks, |check| check(&case)).concat() {
-        finding.add_to(&mut findings);
+        finding.add_to(&mut findings, &case.config);
     }
     Ok(findings)
 }
@@ -549,17 +554,21 @@ mod tests {
 
     #[test]
     fn only_the_symptoms_of_a_closed_port_become_a_part_of_its_finding() {
-        let mut findings = vec![Finding {
-            blocked: [Traffic::Cluster].into(),
-            ..Finding::error("closed", "open it")
-        }];
-        for (message, traffic) in [
-            ("no node", Traffic::Cluster),
-            ("no client", Traffic::Clients),
-        ] {
+        let text = include_str!("../../config/post.toml");
+        let (config, _) = chinthe_config::parse(text, "post.toml").expect("it is valid");
+        let closed = Problem::OneWayTraffic {
+            member: "ha1".into(),
+            sender: None,
+        };
+        let lost = Problem::MemberLost {
+            member: "ha2".into(),
+            is_named: true,
+        };
+        let mut findings = vec![Finding::error("closed", "open it").showing(closed, "ha1")];
+        for (message, problem) in [("no node", lost), ("no client", Problem::OutOfResources {})] {
             Finding::error(message, "")
-                .possible_symptom_of(traffic)
-                .add_to(&mut findings);
+                .showing(problem, "ha1")
+                .add_to(&mut findings, &config);
         }
         let texts: Vec<_> = findings.iter().map(Finding::to_string).collect();
         assert_eq!(

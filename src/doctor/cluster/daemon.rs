@@ -1,6 +1,6 @@
 //! What the daemon of this node reports.
 
-use crate::doctor::{Case, Finding, Level, Topic, Traffic};
+use crate::doctor::{Case, Finding, Level, Topic};
 use chinthe_core::Verdict;
 use chinthe_report::status::{ProblemKind, ProblemText, SubjectKind};
 
@@ -56,33 +56,10 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
         // An error would send the operator to the wrong host.
         let is_about_firewall = problem.kind == ProblemKind::ForwardingBlocked
             || problem.kind == ProblemKind::PathFails && problem.subject.kind == SubjectKind::Node;
-        let is_elsewhere = is_about_firewall && !problem.nodes.contains(&status.node);
-        if is_elsewhere || problem.kind == ProblemKind::NoSpare {
+        if is_about_firewall && !problem.nodes.contains(&status.node) {
             finding.level = Level::Warning;
         }
-        // The operator may have arranged these on purpose.
-        if matches!(
-            problem.kind,
-            ProblemKind::ForwardingUncertain | ProblemKind::NoSparePlanned | ProblemKind::Drained
-        ) {
-            finding.level = Level::Note;
-        }
-        finding.symptom_of = problem
-            .reports()
-            .find_map(|report| missing_traffic(report, &status.node));
         findings.push(finding.about(Topic::Status));
     }
     findings
-}
-
-/// The traffic that doesn't arrive, according to a report in the status of `node`.
-fn missing_traffic(report: &ProblemText, node: &String) -> Option<Traffic> {
-    let is_about_node = report.subject.kind == SubjectKind::Node && report.nodes.contains(node);
-    match report.kind {
-        ProblemKind::OneWayTraffic | ProblemKind::MemberLost | ProblemKind::MemberMissing => {
-            Some(Traffic::Cluster)
-        }
-        ProblemKind::PathFails if is_about_node => Some(Traffic::Clients),
-        _ => None,
-    }
 }

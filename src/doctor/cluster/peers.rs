@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::names::resolve;
-use crate::doctor::{Case, Finding, Topic, Traffic};
+use crate::doctor::{Case, Finding, Topic};
 use chinthe_config::{Endpoint, Secret};
 use chinthe_core::{Advertisement, Incarnation, MemberState, Message};
 use chinthe_peers::PORT;
@@ -186,10 +186,15 @@ impl Peer {
         let own = case.identity.address;
         let open_firewall =
             "open 7780/udp on both nodes: `sudo chinthe doctor` on each one prints the commands";
-        let one_way = |message: String| Finding {
-            blocked: [Traffic::Cluster].into(),
-            symptom_of: Some(Traffic::Cluster),
-            ..Finding::error(message, open_firewall).about(Topic::Firewall)
+        let own_name = &case.identity.name;
+        let one_way = |receiver: &String, message: String| {
+            let problem = Problem::OneWayTraffic {
+                member: receiver.clone(),
+                sender: None,
+            };
+            Finding::error(message, open_firewall)
+                .about(Topic::Firewall)
+                .showing(problem, own_name)
         };
         let has_own_name = self
             .advertisement
@@ -207,7 +212,7 @@ impl Peer {
             name: name.clone(),
             address: (*name != ip).then_some(ip),
         };
-        if let Some(problem) = reject.and_then(|reject| Problem::of_refused(peer, reject)) {
+        if let Some(problem) = reject.and_then(|reject| Problem::of_refused(peer.clone(), reject)) {
             return case.finding(&problem);
         }
         match (self.answers, self.arrives) {
@@ -218,11 +223,13 @@ impl Peer {
                 Finding::ok(format!("{node}: runs, and has the same secret"))
             }
             (true, false) => one_way(
+                own_name,
                 format!(
                     "{node}: runs and receives datagrams from here, but none of its own arrive at {own}:{PORT}/udp"
                 ),
             ),
             (false, true) => one_way(
+                name,
                 format!(
                     "{node}: its datagrams arrive here, but it doesn't answer: {address}/udp is blocked in that direction"
                 ),
@@ -247,7 +254,7 @@ impl Peer {
                 format!("{node}: the machine runs, but nothing answers at {address}/udp"),
                 "chinthe may be stopped or hang there, or have another secret, or a firewall drops the datagrams: `sudo chinthe doctor` on that node shows which, and prints the commands",
             )
-            .possible_symptom_of(Traffic::Cluster),
+            .showing(Problem::MemberMissing { peer }, own_name),
             (false, false) => Finding::warning(
                 format!("{node}: no answer from the machine"),
                 "it may be off, or not reachable from here; if it runs, see `sudo chinthe doctor` there",

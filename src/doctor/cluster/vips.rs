@@ -7,10 +7,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::vrrp::{is_running, migration_hint};
-use crate::doctor::{Case, Finding, Topic, Traffic, in_parallel};
+use crate::doctor::{Case, Finding, Topic, in_parallel};
 use chinthe_config::{Active, Announce, Vip};
 use chinthe_core::{Mac, VipState};
 use chinthe_node::trial::{AddressUse, probe_address};
+use chinthe_report::status::Problem;
 
 /// A machine answers ARP within milliseconds. The kernel repeats its request after 1 s.
 const TIMEOUT: Duration = Duration::from_millis(1200);
@@ -103,6 +104,10 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                 .iter()
                 .find(|peer| neighbour(peer.address.ip()) == Some(mac));
             if let Some(peer) = at_peer {
+                let lost = Problem::MemberLost {
+                    member: peer.name.clone(),
+                    is_named: true,
+                };
                 return Finding::warning(
                     format!(
                         "`{name}`: {ip} is on the machine of node `{}`, but no message of that node confirms that chinthe holds it there",
@@ -110,7 +115,7 @@ fn check_address(case: &Case, vip: &Vip, ip: IpAddr) -> Finding {
                     ),
                     "repair the connection to that node first; `chinthe status` there shows whether chinthe holds it",
                 )
-                .possible_symptom_of(Traffic::Cluster);
+                .showing(lost, &case.identity.name);
             }
             Finding::error(
                 format!("`{name}`: {ip} is used by another machine, {mac}"),

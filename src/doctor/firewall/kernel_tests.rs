@@ -349,7 +349,7 @@ fn compare(network: &mut Network, number: u32) -> Level {
         )
     };
     shell(&script);
-    let findings = judge(&Ruleset::read(), &FrontEnds::default(), &[packet]);
+    let findings = judge(&Ruleset::read(), &FrontEnds::default(), &[packet], "ha1");
     let context = format!("ruleset {number}:\n{script}\n{packet:?}\n{findings:#?}");
     let levels = findings.iter().map(|finding| finding.level);
     let level = levels.max().unwrap_or(Level::Ok);

@@ -20,10 +20,10 @@ use self::admission::{Obstacle, drops_all, obstacles};
 use self::commands::{FrontEnds, Tool, list_ports};
 use self::packet::{Answer, Packet, Source};
 use self::ruleset::Ruleset;
-use crate::doctor::{Case, Finding, Level, Topic, Traffic, commands_hint};
+use crate::doctor::{Case, Finding, Level, Topic, commands_hint};
 use chinthe_config::{Announce, CheckKind, Forward, HealthCheckKind, Service};
 use chinthe_core::paths::addresses_at;
-use chinthe_report::status::Status;
+use chinthe_report::status::{CheckedPath, PathError, PathFault, Problem, Status};
 use chinthe_wire::{any_address, beacon, tunnel};
 
 pub(super) fn check(case: &Case) -> Vec<Finding> {
@@ -35,7 +35,7 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
     }
     let front_ends = FrontEnds::find();
     let needed = needed_packets(case);
-    let mut findings = judge(case.ruleset(), &front_ends, &needed);
+    let mut findings = judge(case.ruleset(), &front_ends, &needed, &case.identity.name);
     findings.extend(check_rules_for_nodes(case, &front_ends));
     let mut checked = Vec::new();
     for port in checked_ports(case) {
@@ -51,12 +51,11 @@ pub(super) fn check(case: &Case) -> Vec<Finding> {
             "without ping, two nodes can hold a VIP when their messages are lost",
         ),
     ] {
-        for finding in judge(case.ruleset(), &front_ends, &packets) {
+        for finding in judge(case.ruleset(), &front_ends, &packets, &case.identity.name) {
             if finding.level >= Level::Note {
                 findings.push(Finding {
                     level: finding.level.min(Level::Warning),
                     message: format!("{}; {reason}", finding.message),
-                    blocked: BTreeSet::new(),
                     ..finding
                 });
             }
@@ -87,7 +86,12 @@ pub(super) fn check_additions(case: &Case, before: &Status) -> Vec<Finding> {
     if added.is_empty() || !rustix::process::geteuid().is_root() {
         return Vec::new();
     }
-    judge(case.ruleset(), &FrontEnds::find(), &added)
+    judge(
+        case.ruleset(),
+        &FrontEnds::find(),
+        &added,
+        &case.identity.name,
+    )
 }
 
 /// Whether the input chains certainly drop each client of a proxied service.
@@ -98,9 +102,14 @@ pub(super) fn drops_all_clients(case: &Case, service: &Service) -> bool {
     drops_all(case.ruleset(), &packets)
 }
 
-/// Whether the firewall admits the connections that begin with these packets. A host without a
-/// firewall has no finding.
-fn judge(ruleset: &Ruleset, front_ends: &FrontEnds, packets: &[Packet<'_>]) -> Vec<Finding> {
+/// Whether the firewall of `node` admits the connections that begin with these packets. A host
+/// without a firewall has no finding.
+fn judge(
+    ruleset: &Ruleset,
+    front_ends: &FrontEnds,
+    packets: &[Packet<'_>],
+    node: &str,
+) -> Vec<Finding> {
     let mut by_tool = BTreeMap::<Tool<'_>, Vec<Obstacle<'_>>>::new();
     for obstacle in packets.iter().flat_map(|packet| obstacles(ruleset, packet)) {
         by_tool
@@ -122,15 +131,13 @@ fn judge(ruleset: &Ruleset, front_ends: &FrontEnds, packets: &[Packet<'_>]) -> V
             let is_ipv6 = closed.iter().all(|one| one.packet.address().is_ipv6());
             let version = if is_ipv6 { "for IPv6, " } else { "" };
             let message = format!("{version}{tool} blocks {}", list_ports(&closed));
-            let blocked = closed_ports.iter().filter_map(|port| match *port {
-                ("udp", chinthe_peers::PORT) => Some(Traffic::Cluster),
-                ("udp", beacon::PORT | tunnel::PORT) => None,
-                _ => Some(Traffic::Clients),
-            });
-            findings.push(Finding {
-                blocked: blocked.collect(),
-                ..Finding::error(message, hint("to open the ports", &closed))
-            });
+            let mut finding = Finding::error(message, hint("to open the ports", &closed));
+            for one in &closed {
+                if let Some(problem) = problem_of_closed_port(&one.packet, node) {
+                    finding = finding.showing(problem, node);
+                }
+            }
+            findings.push(finding);
         }
         if !unknown.is_empty() {
             let doubt = unknown.iter().find_map(|one| one.doubt);
@@ -169,6 +176,28 @@ fn judge(ruleset: &Ruleset, front_ends: &FrontEnds, packets: &[Packet<'_>]) -> V
         findings.extend(tools.into_iter().map(admits));
     }
     findings
+}
+
+/// The problem that a status has if the firewall of `node` drops this packet. `None` if the nodes can
+/// do without it.
+fn problem_of_closed_port(packet: &Packet<'_>, node: &str) -> Option<Problem> {
+    match packet.port() {
+        ("udp", chinthe_peers::PORT) => Some(Problem::OneWayTraffic {
+            member: node.into(),
+            sender: None,
+        }),
+        ("udp", beacon::PORT | tunnel::PORT) => None,
+        (protocol, port) => Some(Problem::PathFails {
+            fault: PathFault::Check {
+                service: format!("{port}/{protocol}"),
+                address: packet.address(),
+                path: CheckedPath::Node {
+                    member: node.into(),
+                },
+                error: PathError::Silent,
+            },
+        }),
+    }
 }
 
 /// Warns if ufw admits all packets of other nodes. Their path checks then pass at a port that is

@@ -105,8 +105,16 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
             "iptables -A FORWARD -m state --state ESTABLISHED -j ACCEPT; iptables -A FORWARD {rule} -j ACCEPT; iptables -A FORWARD -j REJECT"
         )
     };
+    // A limit of the sources gets no command, because that would undo the limit.
+    shell(
+        ha1,
+        &format!(
+            "nft flush ruleset; {}",
+            chain("accept", "ip saddr 192.0.2.1 drop")
+        ),
+    )?;
+    assert_eq!(finding(ha1)?.0, "note");
     for (rules, expected) in [
-        (chain("accept", "ip saddr 192.0.2.1 drop"), "note"),
         (chain("accept", "tcp dport 80 drop"), "error"),
         (
             dropping("tcp dport 80 reject; ct status dnat accept"),
@@ -123,7 +131,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
             ),
             "error",
         ),
-        (chain("drop", "ip daddr 192.168.56.0/24 accept"), "warning"),
+        (chain("drop", "ip daddr 192.168.56.0/24 accept"), "note"),
         (
             dropping("iifname \"wg*\" accept; oifname \"wg0\" accept; udp dport 80 accept"),
             "error",
@@ -136,7 +144,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
             dropping("iif eth1 oif eth1 ip daddr 192.168.56.8/29 tcp dport 70-90 accept"),
             "ok",
         ),
-        (dropping("ip saddr 192.168.56.0/24 accept"), "warning"),
+        (dropping("ip saddr 192.168.56.0/24 accept"), "note"),
         (DOCKER.into(), "error"),
         (
             iptables("-d 192.168.56.0/24 -p tcp --dport 80 -m comment --comment web"),
@@ -149,7 +157,7 @@ fn only_rules_that_admit_the_forwarded_clients_satisfy_doctor(sandbox: Sandbox) 
         shell(ha1, &format!("nft flush ruleset; {rules}"))?;
         let (level, command) = finding(ha1)?;
         assert_eq!(level, expected, "{rules}");
-        if !["ok", "note"].contains(&expected) {
+        if expected != "ok" {
             shell(ha1, &command)?;
             assert_eq!(finding(ha1)?.0, "ok", "{rules}\n{command}");
         }
