@@ -1,78 +1,90 @@
-//! Whether a service or a local program has an outage, derived from the holders of its VIPs and the problems of all
-//! nodes.
+//! The one verdict on whether a service or a local program has an outage. It follows from the holders of
+//! the VIPs and from the problems of all nodes. The first line of the status, the page, the metrics
+//! and the critical alerts only show it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use chinthe_config::{self as config, Config};
 use chinthe_report::status::{
-    Checked, CheckedPath, Outage, PathError, PathFault, Problem, Verdict, Vip, local_port_name,
+    Checked, CheckedPath, Outage, PathError, PathFault, Problem, Status, SubjectKind, Verdict, Vip,
+    local_port_name,
 };
 use chinthe_wire::service_id;
 
-/// The outage of a service, if it has one. `problems` has each problem with the node that sees it.
-pub(super) fn of_service(
-    service: &config::Service,
-    config: &Config,
-    vips: &[Vip],
-    problems: &[(&str, &Problem)],
-) -> Option<Outage> {
+/// Enters the outages of the services and VIPs in `status`. `problems` has each problem with the node
+/// that sees it.
+pub(super) fn judge(status: &mut Status, config: &Config, problems: &[(&str, &Problem)]) {
     if problems.is_empty() {
-        return None;
+        return;
     }
-    let used: BTreeSet<_> = config.vips_of(service.id).map(|vip| &vip.name).collect();
-    let vips: Vec<_> = vips.iter().filter(|vip| used.contains(&vip.name)).collect();
-    let vacant = vips.iter().filter(|vip| vip.holder.is_none());
-    let vacant: Vec<_> = vacant.map(|vip| &vip.name).collect();
-    if vacant.is_empty() {
-        let gets_clients = |node: &str| {
-            config.gets_clients(service.id, |configured| {
-                let vip = vips.iter().find(|vip| vip.name == configured.name);
-                vip.is_some_and(|vip| vip.share_of(node) > 0.0)
-            })
+    // There can be thousands of problems of backends, and each service at each VIP is judged.
+    let mut by_service = BTreeMap::<_, Vec<_>>::new();
+    for &(node, problem) in problems {
+        let subject = problem.subject(node);
+        if subject.kind == SubjectKind::Service {
+            by_service
+                .entry(subject.to_string())
+                .or_default()
+                .push((node, problem));
+        }
+    }
+    let problems_of = |service: &str| by_service.get(service).map_or(&[][..], Vec::as_slice);
+    // A witness keeps the names of the services only in the second list.
+    let own = config.services.iter().map(|service| &service.name);
+    let witnessed = config.disabled_backends.iter().map(|(service, _)| service);
+    let names: BTreeSet<_> = own.chain(witnessed).collect();
+    let services: Vec<_> = names
+        .into_iter()
+        .map(|name| (service_id(name), name))
+        .collect();
+
+    for vip in &mut status.vips {
+        let Some(configured) = config.vips.iter().find(|known| known.name == vip.name) else {
+            continue;
         };
-        return at_vips(&service.name, &vips, gets_clients, problems);
+        vip.is_vacant = is_vacant(vip, problems);
+        vip.outages = of_programs(configured, config, vip, problems);
+        for &(id, name) in &services {
+            if configured.services.contains(&id)
+                && let Some(outage) = of_service_at(vip, name, problems_of(name))
+            {
+                vip.service_outages.insert(name.clone(), outage);
+            }
+        }
     }
-    // A VIP has no holder for a moment in each move. The problem appears only if that lasts.
-    let is_lasting = problems.iter().any(|(_, problem)| match problem {
-        Problem::VipWithoutHolder { vip, .. } => vacant.contains(&vip),
-        _ => false,
-    });
-    is_lasting.then_some(Outage::NoHolder)
+    for service in status.services.iter_mut().filter(|service| service.enabled) {
+        let name = &service.name;
+        service.outage = if config.vips_of(service_id(name)).next().is_some() {
+            let vips = status.vips.iter();
+            vips.filter_map(|vip| vip.service_outages.get(name))
+                .min()
+                .copied()
+        } else {
+            // A service at no VIP gets clients on every node.
+            at_vips(name, &[], |_| true, problems_of(name))
+        };
+    }
 }
 
-/// The outages of the services at a VIP, for [`Vip::outages`] on a witness. The status of a witness
-/// lists no services, but its first line has to name the same outages as that of the other nodes.
-pub(super) fn of_witnessed_services(
-    configured: &config::Vip,
-    config: &Config,
-    vip: &Vip,
-    problems: &[(&str, &Problem)],
-) -> BTreeMap<String, Outage> {
-    let mut outages = BTreeMap::new();
-    if problems.is_empty() || vip.holder.is_none() {
-        return outages;
+/// Whether a VIP has lacked a holder for longer than it does in each move. Only then is that a problem.
+fn is_vacant(vip: &Vip, problems: &[(&str, &Problem)]) -> bool {
+    vip.holder.is_none()
+        && problems.iter().any(|(_, problem)| match problem {
+            Problem::VipWithoutHolder { vip: name, .. } => *name == vip.name,
+            _ => false,
+        })
+}
+
+fn of_service_at(vip: &Vip, name: &str, problems: &[(&str, &Problem)]) -> Option<Outage> {
+    if vip.holder.is_none() {
+        return vip.is_vacant.then_some(Outage::NoHolder);
     }
-    // A witness keeps the names of the services only in this list.
-    let names: BTreeSet<_> = config
-        .disabled_backends
-        .iter()
-        .map(|(service, _)| service)
-        .collect();
-    for name in names {
-        if !configured.services.contains(&service_id(name)) {
-            continue;
-        }
-        let gets_clients = |node: &str| vip.share_of(node) > 0.0;
-        if let Some(outage) = at_vips(name, &[vip], gets_clients, problems) {
-            outages.insert(name.clone(), outage);
-        }
-    }
-    outages
+    at_vips(name, &[vip], |node| vip.share_of(node) > 0.0, problems)
 }
 
 /// The outages of a VIP's local programs, for [`Vip::outages`].
-pub(super) fn of_programs(
+fn of_programs(
     configured: &config::Vip,
     config: &Config,
     vip: &Vip,
@@ -158,7 +170,7 @@ fn at_vips(
         };
         (service == name && gets_clients(node)).then_some(outage)
     });
-    let mut failed = BTreeMap::<SocketAddr, BTreeSet<_>>::new();
+    let mut failed = BTreeMap::<(SocketAddr, Outage), BTreeSet<_>>::new();
     for &(checker, problem) in problems {
         if let Problem::PathFails {
             fault:
@@ -170,17 +182,26 @@ fn at_vips(
                 },
         } = problem
             && service == name
-            && !matches!(error, PathError::Lossy | PathError::NoBackend)
         {
-            failed.entry(*address).or_default().insert((checker, path));
+            let outage = match error {
+                // Some clients are served.
+                PathError::Lossy => continue,
+                PathError::NoBackend => Outage::NoBackend,
+                PathError::Refused | PathError::Unreachable | PathError::Silent => {
+                    Outage::PortClosed
+                }
+            };
+            failed
+                .entry((*address, outage))
+                .or_default()
+                .insert((checker, path));
         }
     }
-    let has_closed_port = failed
-        .values()
-        .any(|failed| vips.iter().any(|vip| is_closed(vip, failed)));
     let mut outages: BTreeSet<_> = of_nodes.collect();
-    if has_closed_port {
-        outages.insert(Outage::PortClosed);
+    for ((_, outage), checks) in &failed {
+        if vips.iter().any(|vip| is_closed(vip, checks)) {
+            outages.insert(*outage);
+        }
     }
     outages.pop_first()
 }

@@ -93,19 +93,12 @@ impl Snapshot {
                 .map(|problem| (&*self.node.identity.name, problem)),
         );
         let missing_spares = self.missing_spares();
-        let with_outages = |configured| {
+        let with_spare = |configured| {
             let mut vip = self.vip(configured, &published)?;
             vip.missing_spare = missing_spares.get(&vip.name).cloned();
-            vip.outages = outages::of_programs(configured, config, &vip, &problems);
-            if cluster.is_witness(&self.node.identity.name) {
-                let of_services =
-                    outages::of_witnessed_services(configured, config, &vip, &problems);
-                vip.outages.extend(of_services);
-            }
             Some(vip)
         };
-        let vips: Vec<_> = config.vips.iter().filter_map(with_outages).collect();
-        Status {
+        let mut status = Status {
             cluster: cluster.name.clone(),
             node: self.node.identity.name.clone(),
             ready: self.is_ready(),
@@ -117,14 +110,8 @@ impl Snapshot {
             .into(),
             majority: self.majority(),
             members: self.members(),
-            services: self.services(
-                counters,
-                &vips,
-                own,
-                &problems,
-                &connections::sum(published.values()),
-            ),
-            vips,
+            services: self.services(counters, own, &connections::sum(published.values())),
+            vips: config.vips.iter().filter_map(with_spare).collect(),
             checks: config
                 .checks
                 .iter()
@@ -150,7 +137,9 @@ impl Snapshot {
                 connections_limit: counters.connections_limit,
                 accept_pauses: counters.accept_pauses,
             },
-        }
+        };
+        outages::judge(&mut status, config, &problems);
+        status
     }
 
     pub(crate) fn summary(&self, problems: Vec<ProblemText>) -> Summary {
@@ -524,7 +513,9 @@ impl Snapshot {
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
             own_path_checks: paths::results(core, vip.id),
+            is_vacant: false,
             outages: BTreeMap::new(),
+            service_outages: BTreeMap::new(),
             missing_spare: None,
             candidates: self.candidates(vip),
             draining_connections: election.draining_connections(),
@@ -585,19 +576,15 @@ impl Snapshot {
     fn services(
         &self,
         counters: &Counters,
-        vips: &[status::Vip],
         own: &[Problem],
-        problems: &[(&str, &Problem)],
         others: &Connections,
     ) -> Vec<status::Service> {
         let config = &self.node.config;
         let own: BTreeSet<_> = own.iter().collect();
-        let enabled = config.services.iter().filter_map(|service| {
-            Some(status::Service {
-                outage: outages::of_service(service, config, vips, problems),
-                ..self.service(service, counters, others, &own)?
-            })
-        });
+        let enabled = config
+            .services
+            .iter()
+            .filter_map(|service| self.service(service, counters, others, &own));
         let disabled = self
             .node
             .config

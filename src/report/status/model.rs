@@ -247,8 +247,15 @@ pub struct Vip {
     /// The TCP ports of local programs whose connections continue through a move.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_ports: Vec<u16>,
+    /// Whether the VIP has had no holder for longer than a move takes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_vacant: bool,
+    /// The outages of the services at this VIP, by their names. A witness lists no services, and has
+    /// their outages only here.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub service_outages: BTreeMap<String, Outage>,
     /// The outages of local programs while the VIP has a holder, by the name of the port (`443/tcp`)
-    /// or of the tracked check. A witness lists no services, and has their outages here, too.
+    /// or of the tracked check.
     #[serde(default, skip_serializing_if = "is_default")]
     pub outages: BTreeMap<String, Outage>,
     /// The open connections at `local_ports`, by the name of each node that has some. The nodes
@@ -437,7 +444,8 @@ pub struct Service {
     /// Where the service listens, with consecutive ports as ranges.
     #[serde(default, skip_serializing_if = "is_default")]
     pub listen: Vec<Ports>,
-    /// Why the service's clients are not served, as far as the problems of all nodes show that.
+    /// Why the service's clients are not served, as far as the problems of all nodes show that. Of
+    /// several VIPs, this is the first cause in the order of [`Outage`].
     #[serde(skip_serializing_if = "is_default")]
     pub outage: Option<Outage>,
     /// Whether this node reports that no backend replies to the service's clients.
@@ -642,12 +650,6 @@ impl Status {
     /// All reports of all problems. Metrics count these, because alerts select them by kind.
     pub fn reports(&self) -> impl Iterator<Item = &ProblemText> {
         self.problems.iter().flat_map(ProblemText::reports)
-    }
-
-    /// Whether a VIP has lacked a holder for longer than it does in each move.
-    pub fn has_lasting_vacancy(&self) -> bool {
-        let mut kinds = self.reports().map(|problem| problem.kind);
-        kinds.any(|kind| kind == super::ProblemKind::VipWithoutHolder)
     }
 
     /// The entry of the node that this status is from.

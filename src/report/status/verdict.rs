@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use super::model::Status;
 use super::outage::Outage;
 use super::phrases::{list, names};
+use super::problem_text::ProblemText;
 use super::problems::ProblemKind;
+use super::subject::SubjectKind;
 use chinthe_core::MemberState;
 
 /// How well the cluster serves, as the first line of the status shows it.
@@ -53,12 +55,56 @@ impl Status {
         }
     }
 
+    /// The outage of each service that has one, by its name; also on a witness, which lists no services.
+    pub fn service_outages(&self) -> BTreeMap<&String, Outage> {
+        let mut outages = BTreeMap::new();
+        for (name, &outage) in self.vips.iter().flat_map(|vip| &vip.service_outages) {
+            let first = outages.entry(name).or_insert(outage);
+            *first = outage.min(*first);
+        }
+        for service in &self.services {
+            outages.extend(service.outage.map(|outage| (&service.name, outage)));
+        }
+        outages
+    }
+
+    /// The problems, with those first that are about an outage. Otherwise their order stays.
+    pub(crate) fn problems_with_outages_first(&self) -> Vec<&ProblemText> {
+        let services = self.service_outages();
+        let is_down = |name: &String| {
+            services.contains_key(name)
+                || self.vips.iter().any(|vip| vip.outages.contains_key(name))
+        };
+        let vacant: Vec<_> = self.vips.iter().filter(|vip| vip.is_vacant).collect();
+        let is_about_outage = |report: &ProblemText| {
+            let name = report.subject.to_string();
+            match report.subject.kind {
+                SubjectKind::Service => is_down(&name),
+                SubjectKind::Backend => name
+                    .split_once('/')
+                    .is_some_and(|(service, _)| is_down(&service.to_owned())),
+                SubjectKind::Check => {
+                    let mut tracks = vacant.iter().flat_map(|vip| &vip.tracks);
+                    is_down(&name) || tracks.any(|track| track.name == name)
+                }
+                SubjectKind::Vip => self.vips.iter().any(|vip| {
+                    let has_closed_port =
+                        report.kind == ProblemKind::PathFails && !vip.outages.is_empty();
+                    vip.name == name && (vip.is_vacant || has_closed_port)
+                }),
+                // The fault of a node takes a service down only if no other node holds its VIP.
+                _ => !vacant.is_empty(),
+            }
+        };
+        let mut problems: Vec<_> = self.problems.iter().collect();
+        problems.sort_by_cached_key(|problem| !problem.reports().any(is_about_outage));
+        problems
+    }
+
     fn outage_sentences(&self) -> Vec<String> {
         let mut services = BTreeMap::<_, Vec<_>>::new();
-        for service in &self.services {
-            if let Some(outage) = service.outage {
-                services.entry(outage).or_default().push(&service.name);
-            }
+        for (name, outage) in self.service_outages() {
+            services.entry(outage).or_default().push(name);
         }
         let without_holder = services.remove(&Outage::NoHolder).unwrap_or_default();
         let mut sentences = self.vacancy_sentences(without_holder);
@@ -90,9 +136,9 @@ impl Status {
 
     /// The sentences about VIPs without a holder, at which these `services` listen.
     fn vacancy_sentences(&self, services: Vec<&String>) -> Vec<String> {
-        let vacant = self.vips.iter().filter(|vip| vip.holder.is_none());
+        let vacant = self.vips.iter().filter(|vip| vip.is_vacant);
         let vacant: Vec<_> = vacant.map(|vip| &vip.name).collect();
-        if vacant.is_empty() || !self.has_lasting_vacancy() {
+        if vacant.is_empty() {
             return Vec::new();
         }
         let are_all_vacant = vacant.len() == self.vips.len();
@@ -154,7 +200,6 @@ mod tests {
     fn the_moment_without_a_holder_in_a_move_is_no_outage() {
         let mut status = pair();
         status.vips[0].holder = None;
-        status.services[0].outage = Some(Outage::NoHolder);
         let line = "The next holder of `vi_1` is being elected. No problems are known.";
         assert_eq!(status.verdict(), (Serving::Healthy, line.into()));
     }
@@ -186,6 +231,7 @@ mod tests {
             "`db` is down: there is no usable backend."
         );
         status.vips[0].holder = None;
+        status.vips[0].is_vacant = true;
         status.services[0].outage = Some(Outage::NoHolder);
         let vacancy = Problem::VipWithoutHolder {
             vip: "vi_1".into(),

@@ -189,8 +189,6 @@ fn add_own_problems(families: &mut Families<'_>, status: &Status) {
 }
 
 fn add_outages(families: &mut Families<'_>, status: &Status) {
-    // A VIP has no holder for a moment in each move, but a sample counts until the next scrape.
-    let is_vacancy_lasting = status.has_lasting_vacancy();
     let mut add = |vip: &str, service: &str, outage: Option<Outage>| {
         let labels = [
             ("vip", vip),
@@ -200,12 +198,26 @@ fn add_outages(families: &mut Families<'_>, status: &Status) {
         families.add("chinthe_outage", &labels, outage.is_some(),
             "Whether the status has an outage of a service, or of a VIP's local port or tracked check. A missing holder counts after 1 s. The cause is `none` without an outage.");
     };
-    for service in status.services.iter().filter(|service| service.enabled) {
-        add("", &service.name, service.outage);
+    let outages = status.service_outages();
+    for service in &status.services {
+        if service.enabled && !outages.contains_key(&service.name) {
+            add("", &service.name, None);
+        }
+    }
+    for (name, outage) in outages {
+        if outage != Outage::PortClosed {
+            add("", name, Some(outage));
+            continue;
+        }
+        // A port can be closed at only some VIPs, and its alert names these.
+        for vip in &status.vips {
+            if vip.service_outages.get(name) == Some(&outage) {
+                add(&vip.name, name, Some(outage));
+            }
+        }
     }
     for vip in &status.vips {
-        let is_vacant = vip.holder.is_none() && is_vacancy_lasting;
-        let vacancy = is_vacant.then_some(Outage::NoHolder);
+        let vacancy = vip.is_vacant.then_some(Outage::NoHolder);
         let ports = vip.local_ports.iter().copied().map(local_port_name);
         for name in ports
             .chain(vip.outages.keys().cloned())
@@ -219,7 +231,7 @@ fn add_outages(families: &mut Families<'_>, status: &Status) {
         }
     }
     for vip in &status.vips {
-        families.add("chinthe_vip_vacant", &[("vip", &vip.name)], vip.holder.is_none() && is_vacancy_lasting,
+        families.add("chinthe_vip_vacant", &[("vip", &vip.name)], vip.is_vacant,
             "Whether no node holds the VIP, as far as this node knows. It counts after 1 s, so a planned move doesn't show.");
     }
 }

@@ -173,7 +173,7 @@ fn the_first_line_on_a_witness_names_a_service_that_is_down(sandbox: Sandbox) ->
     }
     cluster.wait_for("the witness to name the outage", || {
         let printed = ha3.command().arg("status").exit_with(&[3]);
-        printed.is_ok_and(|text| text.starts_with("`myweb` of `vi_1` is down"))
+        printed.is_ok_and(|text| text.starts_with("`myweb` is down: there is no usable backend."))
     })?;
     Ok(())
 }

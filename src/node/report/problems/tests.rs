@@ -1032,9 +1032,10 @@ fn a_backend_that_got_no_client_is_not_blamed() {
 fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
     use chinthe_report::status::{CheckedPath, PathError, PathFault};
     let pair = Pair::new();
-    let mut vips = pair.own.status(&pair.counters, &[], pair.own.now).vips;
-    vips[0].path_checks = [("ha2".into(), Verdict::Down), ("ha3".into(), Verdict::Down)].into();
-    let fails = |service: &str| Problem::PathFails {
+    let mut status = pair.own.status(&pair.counters, &[], pair.own.now);
+    status.vips[0].path_checks =
+        [("ha2".into(), Verdict::Down), ("ha3".into(), Verdict::Down)].into();
+    let fails = |service: &str, error| Problem::PathFails {
         fault: PathFault::Check {
             service: service.into(),
             address: ([192, 168, 56, 69], 80).into(),
@@ -1042,17 +1043,24 @@ fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
                 vip: "vi_1".into(),
                 member: "ha1".into(),
             },
-            error: PathError::Silent,
+            error,
         },
     };
     let config = &pair.own.node.config;
-    let outage =
-        |problems| crate::report::outages::of_service(&config.services[0], config, &vips, problems);
-    let (own, other) = (fails("myweb"), fails("db"));
-    let by_one = [("ha2", &own), ("ha3", &other)];
-    let by_both = [("ha2", &own), ("ha3", &own)];
-    assert_eq!(outage(&by_one), None);
-    assert_eq!(outage(&by_both), Some(Outage::PortClosed));
+    let outage = |problems: &[(&str, &Problem)]| {
+        let mut status = status.clone();
+        crate::report::outages::judge(&mut status, config, problems);
+        status.services[0].outage
+    };
+    for (error, expected) in [
+        (PathError::Silent, Some(Outage::PortClosed)),
+        (PathError::NoBackend, Some(Outage::NoBackend)),
+        (PathError::Lossy, None),
+    ] {
+        let (own, other) = (fails("myweb", error), fails("db", error));
+        assert_eq!(outage(&[("ha2", &own), ("ha3", &other)]), None);
+        assert_eq!(outage(&[("ha2", &own), ("ha3", &own)]), expected);
+    }
 }
 
 #[test]
@@ -1144,7 +1152,17 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
             holder: (!vacant.contains(&number)).then(|| format!("ha{number}")),
             ..status::Vip::default()
         });
-        crate::report::outages::of_service(&config.services[0], &config, &vips, problems)
+        let mut status = Status {
+            vips: vips.into(),
+            services: vec![status::Service {
+                name: "myweb".into(),
+                enabled: true,
+                ..status::Service::default()
+            }],
+            ..Status::default()
+        };
+        crate::report::outages::judge(&mut status, &config, problems);
+        status.services[0].outage
     };
     let problems = |service: &str| {
         [
@@ -1177,6 +1195,12 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
             outage(&[number], &[(&node, &vacancy)]),
             is_used.then_some(Outage::NoHolder),
             "{node}"
+        );
+        let other = number % 3 + 1;
+        assert_eq!(
+            outage(&[other, number], &[(&node, &vacancy)]),
+            is_used.then_some(Outage::NoHolder),
+            "{node}, while `vi_{other}` moves"
         );
         assert_eq!(
             outages("myweb"),

@@ -51,6 +51,7 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
         "{page}"
     );
     status.vips[0].holder = None;
+    status.vips[0].is_vacant = true;
 
     report(
         &mut status,

@@ -141,6 +141,7 @@ fn status() -> Status {
         name: name.to_owned(),
         interface: "eth1".to_owned(),
         addresses: vec!["192.0.2.69/24".to_owned()],
+        is_vacant: true,
         ..Vip::default()
     };
     let backend = |name: &str| Backend {
@@ -399,8 +400,8 @@ fn a_scrape_in_the_middle_of_a_move_has_no_outage() {
         series.iter().map(|one| scrape.value(one)).sum::<f64>() as usize
     };
     assert_eq!(count_outages(&status), 2);
-    // During a move, the node reports neither the problem nor the service's outage.
-    status.problems.clear();
+    // During a move, the node reports neither the vacancy nor the service's outage.
+    status.vips[0].is_vacant = false;
     status.services[0].outage = None;
     assert_eq!(count_outages(&status), 0);
 }

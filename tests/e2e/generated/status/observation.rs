@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Instant;
 
 use chinthe_lab::{Lab, Node, Tally};
-use chinthe_report::status::{self, Problem, ProblemKind, ProblemText};
+use chinthe_report::status::{self, ProblemKind, ProblemText};
 use serde::Deserialize;
 
 use super::cluster::Planned;
@@ -107,20 +107,11 @@ impl Status {
 }
 
 fn find_outages(status: &status::Status) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for service in &status.services {
-        if service.outage.is_some() {
-            names.insert(service.name.clone());
-        }
-    }
+    let mut names: BTreeSet<_> = status.service_outages().into_keys().cloned().collect();
     for vip in &status.vips {
-        for name in vip.outages.keys() {
-            names.extend([name.clone(), vip.name.clone()]);
-        }
-    }
-    for problem in status.reports() {
-        if let Some(Problem::VipWithoutHolder { vip, .. }) = &problem.details {
-            names.insert(vip.clone());
+        names.extend(vip.outages.keys().cloned());
+        if vip.is_vacant || !vip.outages.is_empty() {
+            names.insert(vip.name.clone());
         }
     }
     names

@@ -142,7 +142,10 @@ fn change_vip(recording: &mut Recording) {
     recording.vip("the node is a backup", |vip| vip.state = VipState::Backup);
     recording.vip("the node is active", |vip| vip.state = VipState::Active);
     recording.vip("the node has the address", |vip| vip.address_present = true);
-    recording.vip("ha2 is the holder", |vip| vip.holder = Some("ha2".into()));
+    recording.vip("ha2 is the holder", |vip| {
+        vip.holder = Some("ha2".into());
+        vip.is_vacant = false;
+    });
     recording.vip("two nodes have shares", |vip| {
         vip.shares = [("ha1".into(), 50), ("ha2".into(), 50)].into();
     });
