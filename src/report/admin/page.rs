@@ -157,8 +157,8 @@ fn title(status: &Status) -> String {
 
 fn problems(status: &Status) -> Markup {
     let (degraded, notes): (Vec<_>, Vec<_>) = status
-        .problems
-        .iter()
+        .problems_with_outages_first()
+        .into_iter()
         .partition(|problem| problem.kind.degrades());
     let items = |problems: &[&ProblemText]| {
         html! {

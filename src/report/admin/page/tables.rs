@@ -1,5 +1,7 @@
 //! The VIPs, and the tables of nodes and services.
 
+use std::collections::BTreeMap;
+
 use jiff::Timestamp;
 use maud::{Markup, html};
 
@@ -21,7 +23,7 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
     html! {
         section #vips aria-label="Virtual IPs" {
             @for vip in &status.vips {
-                article.vip.vacant[vip.holder.is_none()] {
+                article.vip.down[is_down(vip)] {
                     h2 { (vip.name) " " span.address { (vip.addresses.join(" ")) } }
                     p.holder { strong { (vip.holder.as_deref().unwrap_or("no node")) } " holds it" }
                     p.more {
@@ -30,18 +32,34 @@ pub(super) fn vips(status: &Status, overrides: &OverrideList, now: Timestamp) ->
                     }
                     @if let Some(shares) = vip.shares_text() { p.more { "shares: " (shares) } }
                     @if !vip.local_ports.is_empty() { p.more { "local ports: " (crate::status::list("", &vip.local_ports, ", ")) } }
-            @for (name, outage) in &vip.outages { p.outage { strong { (name) } " is " (outage.text()) } }
-            @if let Some(open) = vip.local_connections_text() { p.more { "connections at local ports: " (open) } }
+                    (outages(vip))
+                    @if let Some(open) = vip.local_connections_text() { p.more { "connections at local ports: " (open) } }
                     @if let Some(results) = vip.path_text() { p.more { "path check: " (results) } }
-                    @if status.vips.len() == 1 {
-                        @for service in &status.services {
-                            @if let Some(outage) = service.outage {
-                                p.outage { strong { (service.name) } " is " (outage.text()) }
-                            }
-                        }
-                    }
                     (move_button(vip, overrides))
                 }
+            }
+        }
+    }
+}
+
+/// Whether clients of the VIP are not served: it has no holder, or a service or a local program at it
+/// has an outage.
+fn is_down(vip: &Vip) -> bool {
+    vip.holder.is_none() || !vip.service_outages.is_empty() || !vip.outages.is_empty()
+}
+
+/// One line for each cause of an outage at the VIP, with the names of what is down.
+fn outages(vip: &Vip) -> Markup {
+    let mut by_cause = BTreeMap::<_, Vec<_>>::new();
+    for (name, outage) in vip.service_outages.iter().chain(&vip.outages) {
+        by_cause.entry(outage).or_default().push(name);
+    }
+    html! {
+        @for (outage, names) in by_cause {
+            p.outage {
+                strong { (crate::status::list("", &names, ", ")) }
+                @if names.len() == 1 { " is " } @else { " are " }
+                (outage.text())
             }
         }
     }

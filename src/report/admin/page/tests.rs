@@ -74,6 +74,46 @@ fn the_page_and_its_title_name_the_holder_of_the_vip() {
 }
 
 #[test]
+fn only_the_vip_of_a_service_that_is_down_looks_so_and_the_cause_comes_first() {
+    use crate::status::{BackendName, Outage, Vip};
+    let mut status = status();
+    status.vips.push(Vip {
+        name: "vi_2".into(),
+        ..status.vips[0].clone()
+    });
+    status.services[0].outage = Some(Outage::NoBackend);
+    status.vips[0].service_outages = [("myweb".into(), Outage::NoBackend)].into();
+    let refuses = |service: &str| Problem::BackendRefuses {
+        backend: BackendName {
+            service: service.into(),
+            backend: "web1".into(),
+        },
+        only_at: None,
+        is_silent: false,
+    };
+    report(
+        &mut status,
+        [Problem::OutOfResources {}, refuses("db"), refuses("myweb")],
+    );
+    let page = render(&status);
+    let (_, vips) = page
+        .split_once(r#"<article class="vip down"><h2>vi_1"#)
+        .expect("it is down");
+    let (first, second) = vips
+        .split_once(r#"<article class="vip"><h2>vi_2"#)
+        .expect("it is up");
+    assert!(first.contains("<strong>myweb</strong> is down: there is no usable backend"));
+    assert!(!second.contains(r#"class="outage""#));
+    let places = [
+        "<strong>myweb/web1",
+        "no file descriptor",
+        "<strong>db/web1",
+    ]
+    .map(|text| page.find(text).expect("the page has each problem"));
+    assert!(places.is_sorted(), "{page}");
+}
+
+#[test]
 fn a_service_that_is_not_enabled_has_no_table() {
     let mut status = status();
     status.services[0].enabled = false;
