@@ -55,8 +55,7 @@ tests:
       - { series: 'chinthe_member_up{cluster="c",node="a",member="b"}', values: 1x15 }
       - { series: 'chinthe_member_drained{cluster="c",node="a",member="b"}', values: 0x15 }
       - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 0x15 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x15 }
-      - { series: 'chinthe_vip_holder_info{cluster="c",node="a",vip="v",holder="b"}', values: 1x15 }
+      - { series: 'chinthe_vip_vacant{cluster="c",node="a",vip="v"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -246,19 +245,22 @@ tests:
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1 1 0x5 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 1 1 0x5 }
       - { series: 'chinthe_vip_active{cluster="c",node="b",vip="v"}', values: 0 1x6 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="b",vip="v"}', values: 0 1x6 }
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
         exp_samples: []
-  - name: a VIP whose address is not in the kernel has no holder
+  - name: all nodes report that a VIP has no holder
     interval: 1m
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
-      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1x15 }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 0x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 0x15 }
+      - { series: 'chinthe_vip_vacant{cluster="c",node="a",vip="v"}', values: 1x15 }
+      # Only one node is cut off from the holder of `w`, which is not scraped.
+      - { series: 'chinthe_vip_active{cluster="c",node="a",vip="w"}', values: 0x15 }
+      - { series: 'chinthe_vip_vacant{cluster="c",node="a",vip="w"}', values: 1x15 }
+      - { series: 'chinthe_vip_active{cluster="c",node="b",vip="w"}', values: 0x15 }
+      - { series: 'chinthe_vip_vacant{cluster="c",node="b",vip="w"}', values: 0x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -269,7 +271,6 @@ tests:
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_vip_active{cluster="c",node="a",vip="v"}', values: 1 1 stale }
-      - { series: 'chinthe_vip_address_present{cluster="c",node="a",vip="v"}', values: 1 1 stale }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -288,11 +289,13 @@ tests:
         exp_samples:
           - { labels: '{alertname="ChintheVipUsedElsewhere",vip="v"}', value: 1 }
           - { labels: '{alertname="ChintheVipUsedElsewhere",vip="w"}', value: 1 }
+          - { labels: '{alertname="ChintheVipNoHolder",vip="w"}', value: 1 }
   - name: no node reaches a service through its VIP
     interval: 1m
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_vip_path_up{cluster="c",node="a",vip="v",service="s"}', values: 0x15 }
+      - { series: 'chinthe_outage{cluster="c",node="a",vip="v",service="s",cause="port_closed"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -350,18 +353,7 @@ tests:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
       - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 0x15 }
       - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 6m
-        exp_samples:
-          - { labels: '{alertname="ChintheServiceEmpty",service="s"}', value: 1 }
-  - name: the holder turns clients away although the checks pass
-    interval: 1m
-    input_series:
-      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
-      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
-      - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
-      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="s",reason="no_backend"}', values: 0+1x15 }
+      - { series: 'chinthe_outage{cluster="c",node="a",service="s",cause="no_backend"}', values: 1x15 }
     promql_expr_test:
       - expr: *firing
         eval_time: 6m
@@ -452,7 +444,7 @@ tests:
     interval: 1m
     input_series:
       - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
-      - { series: 'chinthe_service_silent{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_outage{cluster="c",node="a",service="s",cause="silent_backends"}', values: 1x15 }
       - { series: 'chinthe_backend_silent{cluster="c",node="a",service="s",backend="b1"}', values: 1x15 }
       - { series: 'chinthe_node_problems{cluster="c",node="a",kind="service_without_backend",subject="s"}', values: 1x15 }
       - { series: 'chinthe_node_problems{cluster="c",node="a",kind="backend_refuses",subject="s/b1"}', values: 1x15 }

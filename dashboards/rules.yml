@@ -5,6 +5,8 @@
 # * `summary` is a constant text, so it fits a notification with several alerts. `description` names
 #   the object.
 # * `critical` means that clients are hurt now, or that no alert could show it.
+# * The alerts about an outage show the nodes' verdict, `chinthe_outage` or `chinthe_vip_vacant`. They
+#   don't judge again from checks and counters.
 # * The `for` of a cause is not longer than that of the alerts which it inhibits.
 # * The rules work with a scrape interval of up to one minute. A takeover between the scrapes of two
 #   nodes looks like no holder or two for that long.
@@ -207,13 +209,10 @@ groups:
 
       # VIPs
       - alert: ChintheVipNoHolder
-        # A holder that is not scraped counts if another node reports it.
+        # All nodes have to agree, because one that is cut off knows no holder.
         expr: |
-          sum by (cluster, vip) (chinthe_vip_active * chinthe_vip_address_present) == 0
-            unless on (cluster, vip) (
-              label_replace(chinthe_vip_holder_info, "node", "$1", "holder", "(.+)")
-                unless on (cluster, node) chinthe_build_info
-            )
+          max by (cluster, vip) (chinthe_vip_active) == 0
+            unless on (cluster, vip) chinthe_vip_vacant == 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -254,9 +253,7 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-vip-used-elsewhere
           dashboard_url: /d/chinthe-failover?var-cluster={{ $labels.cluster }}&var-vip={{ $labels.vip }}
       - alert: ChintheVipUnreachable
-        expr: |
-          max by (cluster, vip, service) (chinthe_vip_path_up) == 0
-            or group by (cluster, vip, service) (chinthe_outage{cause=~"check_fails|no_listener"})
+        expr: group by (cluster, vip, service) (chinthe_outage{cause=~"port_closed|no_listener|check_fails"})
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -334,16 +331,7 @@ groups:
 
       # Services
       - alert: ChintheServiceEmpty
-        # The problem of a single node counts only if that node gets clients, or still turns some away.
-        expr: |
-          group by (cluster, service) (
-            label_replace(chinthe_node_problems{kind="service_without_backend"}, "service", "$1", "subject", "(.+)")
-              and on (cluster, node, service) (
-                chinthe_service_up unless on (cluster, service) chinthe_service_up == 1
-                  or irate(chinthe_service_connections_rejected_total{reason="no_backend"}[5m]) > 0
-                  or chinthe_outage{cause="no_backend"} == 1
-              )
-          )
+        expr: group by (cluster, service) (chinthe_outage{cause="no_backend"})
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -354,7 +342,7 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-service-empty
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceSilent
-        expr: max by (cluster, service) (chinthe_service_silent) == 1
+        expr: group by (cluster, service) (chinthe_outage{cause="silent_backends"})
         for: 30s
         labels: { severity: critical }
         annotations:

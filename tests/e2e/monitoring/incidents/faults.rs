@@ -283,18 +283,13 @@ pub(super) fn close_port_beside_empty_service(it: &mut Recording<'_>) -> Outcome
             "ip daddr 192.168.56.70 tcp dport 5432",
         )?;
     }
-    let series = "chinthe_vip_path_up{vip=\"vi_2\",service=\"db\"}";
+    let series = r#"chinthe_outage{vip="vi_2",service="db",cause="port_closed"}"#;
     let lab = &it.cluster.lab;
-    // The nodes check at different times, and the alert needs the failures of all that check.
-    let fails = || {
-        let results = lab.nodes().iter().map(|node| node.metric(series).ok());
-        let results: Vec<_> = results.collect();
-        results.contains(&Some(Some(0.0)))
-            && results
-                .iter()
-                .all(|up| matches!(up, Some(None | Some(0.0))))
-    };
-    Ok(lab.wait_for(series, 2 * WAIT_TIMEOUT, fails)?)
+    let has_outage =
+        |node: &chinthe_lab::Node| node.metric(series).is_ok_and(|value| value == Some(1.0));
+    Ok(lab.wait_for(series, 2 * WAIT_TIMEOUT, || {
+        lab.nodes().iter().all(has_outage)
+    })?)
 }
 
 /// ha1 accepts a second secret, and waits for the other nodes.

@@ -14,11 +14,13 @@ use crate::support::program::Program;
 use crate::support::shop::{Behaviour, Shop};
 
 /// The series that show the state of the cluster, as opposed to its traffic.
-const STATE: [&str; 7] = [
+const STATE: [&str; 9] = [
     "chinthe_vip_active{",
     "chinthe_vip_address_present{",
     "chinthe_vip_holder_info{",
     "chinthe_vip_path_up{",
+    "chinthe_vip_vacant{",
+    "chinthe_outage{",
     "chinthe_member_up{",
     "chinthe_node_problems{",
     "up{",
