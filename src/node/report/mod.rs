@@ -174,7 +174,10 @@ impl Reporter {
             knows_subnet: guard.knows_subnet(id),
             foreign_address: guard.foreign_address(id).map(str::to_owned),
         };
-        let problems = services.problems(core, now).chain(guard.problems(core));
+        let main_source = |service| self.incidents.main_source(service);
+        let problems = services
+            .problems(core, main_source, now)
+            .chain(guard.problems(core));
         self.status.publish(Snapshot {
             core: core.clone(),
             node: node.clone(),

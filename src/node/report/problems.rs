@@ -14,7 +14,7 @@ use chinthe_core::{
     AdminState, BLOCKED_INTERVALS, Backend, Cause, CommandFailure, Endpoint, Member, MemberState,
     Quorum, Reason, Service, Tracked, Verdict, VipInstance, VipState,
 };
-use chinthe_proxy::{ConnectionLimit, Counters};
+use chinthe_proxy::Counters;
 use chinthe_report::status::{
     BackendName, Checked, Excerpt, InterfaceFault, Problem, ProblemKind, Subject, SubjectKind,
     Unusable, WrongEntry,
@@ -591,8 +591,11 @@ impl Search<'_> {
 
         self.in_listen(configured);
         // The clients that wait for a source port may fill the service's limit.
-        if !self.in_source_ports(service) {
-            self.in_limits(service, configured);
+        if self.in_source_ports(service) {
+            self.found
+                .retain(|problem| !is_limit_of(configured, problem));
+        } else {
+            self.in_near_limit(configured);
         }
         self.in_replies(service);
         if gets_clients {
@@ -695,22 +698,18 @@ impl Search<'_> {
         }
     }
 
-    fn in_limits(&mut self, service: &Service, configured: &config::Service) {
-        let incidents = &self.snapshot.incidents;
-        let counted = self.counters.services.get(&service.id());
-        let own_limit = configured.max_connections.unwrap_or(0) as u64;
-        let load = self.counters.loads.get(&service.id());
-        if let Some(limit) = load.and_then(|load| load.reached_limit(configured)) {
-            self.found.push(Problem::ConnectionLimit {
-                service: configured.name.clone(),
-                main_source: incidents
-                    .main_source(service.id())
-                    .map(|source| source.to_string()),
-                is_own_limit: limit == ConnectionLimit::Service,
-            });
-        } else if counted.is_some_and(|counted| is_near_limit(counted.active, own_limit)) {
+    /// Reports a service that is near its own limit, and has not reached a limit yet.
+    fn in_near_limit(&mut self, service: &config::Service) {
+        let counted = self.counters.services.get(&service.id);
+        let own_limit = service.max_connections.unwrap_or(0) as u64;
+        if counted.is_some_and(|counted| is_near_limit(counted.active, own_limit))
+            && !self
+                .found
+                .iter()
+                .any(|problem| is_limit_of(service, problem))
+        {
             self.found.push(Problem::LimitNear {
-                service: Some(configured.name.clone()),
+                service: Some(service.name.clone()),
             });
         }
     }
@@ -881,6 +880,11 @@ impl Search<'_> {
             _ => Unusable::NotTried,
         }
     }
+}
+
+/// Whether the problem says that the service has reached a connection limit.
+fn is_limit_of(service: &config::Service, problem: &Problem) -> bool {
+    matches!(problem, Problem::ConnectionLimit { service: name, .. } if *name == service.name)
 }
 
 /// The threshold of the alerts for a near limit. The `limit` 0 is none.

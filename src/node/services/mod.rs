@@ -249,7 +249,13 @@ impl Services {
         self.old_daemons.abandon_connections(addresses);
     }
 
-    pub(crate) fn problems(&self, core: &Core, now: Time) -> impl Iterator<Item = Problem> {
+    /// `main_source` returns the client address that has most of the connections of a full service.
+    pub(crate) fn problems(
+        &self,
+        core: &Core,
+        main_source: impl Fn(chinthe_core::ServiceId) -> Option<chinthe_proxy::Source>,
+        now: Time,
+    ) -> impl Iterator<Item = Problem> {
         let missing = self
             .listeners
             .failures
@@ -262,6 +268,6 @@ impl Services {
             });
         missing
             .chain(self.forwarding.problems(core, now))
-            .chain(self.paths.problems(core))
+            .chain(self.paths.problems(core, main_source))
     }
 }

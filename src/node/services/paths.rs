@@ -221,7 +221,11 @@ impl Paths {
         is_due
     }
 
-    pub(crate) fn problems(&self, core: &Core) -> Vec<Problem> {
+    pub(crate) fn problems(
+        &self,
+        core: &Core,
+        main_source: impl Fn(ServiceId) -> Option<chinthe_proxy::Source>,
+    ) -> Vec<Problem> {
         let failures = core
             .paths()
             .outcomes()
@@ -234,7 +238,7 @@ impl Paths {
             ports: self.failing_ports.clone(),
         }));
         let mut problems: Vec<_> = faults.map(|fault| Problem::PathFails { fault }).collect();
-        problems.extend(self.ports.problems());
+        problems.extend(self.ports.problems(main_source));
         problems.extend(
             core.paths()
                 .blocked()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use chinthe_config::{Check, Config, Transport, Vip};
 use chinthe_core::{ListenerState, Listeners, ServiceId, Time, VipId, wildcard};
 use chinthe_privileged::probes::TcpListenerState;
-use chinthe_proxy::ServiceLoad;
+use chinthe_proxy::{ConnectionLimit, ServiceLoad, Source};
 use chinthe_report::status::{Problem, local_port_name};
 
 /// A port counts as full for this long after it was seen so. A program that accepts slowly frees a
@@ -36,6 +36,8 @@ pub(super) struct Ports {
     overflowed_at: BTreeMap<String, Time>,
     /// The services whose clients wait at a limit, and that have accepted none since the last sample.
     stalled: BTreeSet<String>,
+    /// The services that are at a connection limit, with their names.
+    limits: BTreeMap<ServiceId, (String, ConnectionLimit)>,
     loads: BTreeMap<ServiceId, ServiceLoad>,
 }
 
@@ -133,11 +135,18 @@ impl Ports {
             .filter(|listener| listener.is_full)
             .collect();
         self.stalled.clear();
-        for service in config
-            .services
-            .iter()
-            .filter(|service| service.transport == Transport::Tcp)
-        {
+        self.limits.clear();
+        for service in &config.services {
+            let load = sample.loads.get(&service.id).copied().unwrap_or_default();
+            let limit = load.reached_limit(service);
+            if let Some(limit) = limit {
+                self.limits
+                    .insert(service.id, (service.name.clone(), limit));
+            }
+            // UDP has no queue of clients that wait.
+            if service.transport != Transport::Tcp {
+                continue;
+            }
             let overflowing = full.iter().map(|listener| listener.address);
             let mut addresses: Vec<_> = overflowing
                 .filter(|at| service.listeners.contains(at))
@@ -145,19 +154,17 @@ impl Ports {
             if !addresses.is_empty() {
                 self.overflowed_at.insert(service.name.clone(), now);
             }
-            let load = sample.loads.get(&service.id).copied().unwrap_or_default();
             let before = self.loads.get(&service.id).copied().unwrap_or_default();
             if load.clients_wait && before.clients_wait && load.connections == before.connections {
                 self.stalled.insert(service.name.clone());
             }
-            let is_at_limit = load.reached_limit(service).is_some();
             // With `share_port` the listener has another address than the clients use.
             let is_shared = addresses.iter().any(|at| !service.listen.contains(at));
             if is_shared || sample.crowded.contains(&service.id) {
                 addresses.clone_from(&service.listen);
             }
             // At a limit the kernel still answers, so that excuses no failed path check.
-            if is_at_limit || !addresses.is_empty() {
+            if limit.is_some() || !addresses.is_empty() {
                 self.waited_at.insert(service.id, now);
             }
             self.full_at
@@ -165,17 +172,27 @@ impl Ports {
         }
     }
 
-    /// The services and local ports whose new clients get no reply, because they are full.
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
-        let names: BTreeSet<_> = self
-            .overflowed_at
-            .keys()
-            .chain(&self.stalled)
-            .cloned()
-            .collect();
-        names
-            .into_iter()
-            .map(|service| Problem::PortFull { service })
+    /// The services that are at a connection limit, and the services and local ports whose new clients
+    /// get no reply, because they are full. `main_source` has most of the connections of a service.
+    pub(super) fn problems(
+        &self,
+        main_source: impl Fn(ServiceId) -> Option<Source>,
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (id, (name, limit)) in &self.limits {
+            problems.push(Problem::ConnectionLimit {
+                service: name.clone(),
+                main_source: main_source(*id).map(|source| source.to_string()),
+                is_own_limit: *limit == ConnectionLimit::Service,
+            });
+        }
+        let full: BTreeSet<_> = self.overflowed_at.keys().chain(&self.stalled).collect();
+        for name in full {
+            problems.push(Problem::PortFull {
+                service: name.clone(),
+            });
+        }
+        problems
     }
 }
 
@@ -242,6 +259,48 @@ mod tests {
         );
         assert_eq!(states, [OnlyAtVip, Full, Missing].map(Some));
         assert_eq!(full, [vip_id("two")].into());
+    }
+
+    /// Whether `db` with these options has the problem `connection_limit`, and if so at its own limit.
+    fn reported_limit(options: &str, load: ServiceLoad) -> Option<bool> {
+        let file = FILE.replace("max_connections = 5", options);
+        let (config, _) = chinthe_config::parse(&file, "example").unwrap();
+        let sample = Sample {
+            listeners: Vec::new(),
+            loads: [(config.services[0].id, load)].into(),
+            crowded: BTreeSet::new(),
+            blocked: BTreeSet::new(),
+        };
+        let mut ports = Ports::default();
+        ports.update(sample, &config, Time::ZERO);
+        let problems = ports.problems(|_| None);
+        problems.into_iter().find_map(|problem| match problem {
+            Problem::ConnectionLimit { is_own_limit, .. } => Some(is_own_limit),
+            _ => None,
+        })
+    }
+
+    #[test]
+    fn a_udp_service_at_its_limit_is_a_problem_only_if_it_drops_clients() {
+        let options = "protocol = 'udp'\nmax_connections = 2\ncheck = { type = 'tcp' }";
+        for (clients_wait, expected) in [(false, None), (true, Some(true))] {
+            let load = ServiceLoad {
+                active: 2,
+                clients_wait,
+                ..ServiceLoad::default()
+            };
+            assert_eq!(reported_limit(options, load), expected);
+        }
+    }
+
+    #[test]
+    fn the_limit_of_the_node_concerns_only_services_of_the_proxy() {
+        let load = ServiceLoad {
+            is_node_full: true,
+            ..ServiceLoad::default()
+        };
+        assert_eq!(reported_limit("forward = 'proxy'", load), Some(false));
+        assert_eq!(reported_limit("forward = 'kernel'", load), None);
     }
 
     #[test]

@@ -979,35 +979,17 @@ fn a_full_backend_stays_a_problem_at_a_vip_that_does_not_track_its_service() {
 }
 
 #[test]
-fn a_udp_service_at_its_limit_is_a_problem_only_if_it_drops_clients() {
-    let mut pair = Pair::with(&[(
-        "path_check = false",
-        "path_check = false\nprotocol = 'udp'\nmax_connections = 2\ncheck = { type = 'tcp' }",
-    )]);
+fn a_service_is_near_its_limit_until_it_reaches_it() {
+    let mut pair = Pair::with(&[("path_check", "max_connections = 2\npath_check")]);
     let id = service_id("myweb");
     pair.counters.services.entry(id).or_default().active = 2;
-    for (clients_wait, expected) in [(false, &["limit_near"]), (true, &["connection_limit"])] {
-        let load = pair.counters.loads.entry(id).or_default();
-        load.active = 2;
-        load.clients_wait = clients_wait;
-        assert_eq!(pair.kinds(), expected);
-    }
-}
-
-#[test]
-fn the_limit_of_the_node_concerns_only_services_of_the_proxy() {
-    for (forward, is_full) in [("proxy", true), ("kernel", false)] {
-        let options = format!("forward = '{forward}'\npath_check");
-        let mut pair = Pair::with(&[("path_check", &options)]);
-        let load = pair.counters.loads.entry(service_id("myweb")).or_default();
-        load.is_node_full = true;
-        let problem = Problem::ConnectionLimit {
-            service: "myweb".into(),
-            main_source: None,
-            is_own_limit: false,
-        };
-        assert_eq!(pair.found().contains(&problem), is_full, "{forward}");
-    }
+    assert_eq!(pair.kinds(), ["limit_near"]);
+    pair.own.problems.push(Problem::ConnectionLimit {
+        service: "myweb".into(),
+        main_source: None,
+        is_own_limit: true,
+    });
+    assert_eq!(pair.kinds(), ["connection_limit"]);
 }
 
 #[test]
