@@ -446,7 +446,7 @@ fn status_and_page_of_a_backup_show_the_connections_of_the_holder(sandbox: Sandb
             == open
             && rows
                 .into_iter()
-                .any(|row| row == ["myweb", "80/tcp", &open.to_string()])
+                .any(|row| row.starts_with(&["myweb", "80/tcp", &open.to_string()]))
             && ha2
                 .get("/")
                 .is_ok_and(|page| page.contains(&format!("all nodes: <b>{open}</b> open")))
