@@ -175,7 +175,11 @@ mod tests {
         for (run, microsecond) in [(1, 100), (2, 100), (3, 90), (3, 90), (4, 200)] {
             store.add(event("vip.moved", run, 1, microsecond));
         }
-        let ids = Vec::from_iter(store.entries.iter().map(|entry| entry.id));
+        let ids = store
+            .entries
+            .iter()
+            .map(|entry| entry.id)
+            .collect::<Vec<_>>();
         assert_eq!(ids, [100, 101, 102, 200]);
     }
 
@@ -186,7 +190,12 @@ mod tests {
         for sequence in 2..=MAX_EVENTS as u64 + 5 {
             store.add(event("backend.down", 1, sequence, 0));
         }
-        let first = Vec::from_iter(store.entries.iter().take(2).map(|entry| entry.sequence));
+        let first = store
+            .entries
+            .iter()
+            .take(2)
+            .map(|entry| entry.sequence)
+            .collect::<Vec<_>>();
         assert_eq!((store.entries.len(), first), (MAX_EVENTS, vec![1, 7]));
     }
 

@@ -83,19 +83,19 @@ impl EventLog {
         self.0.borrow().versions()
     }
 
-    /// The first events whose run and sequence number are `selected`, up to `max_length` bytes of
+    /// The first events whose run and sequence number pass `is_wanted`, up to `max_length` bytes of
     /// JSON, and whether there are more.
     pub fn select(
         &self,
-        selected: impl Fn(u64, u64) -> bool,
+        is_wanted: impl Fn(u64, u64) -> bool,
         max_length: usize,
     ) -> (Vec<Record>, bool) {
         let mut records = Vec::new();
-        let mut length = 0;
+        let mut bytes = 0;
         for entry in &self.0.borrow().entries {
-            if selected(entry.run, entry.sequence) {
-                length += entry.json.len();
-                if length > max_length {
+            if is_wanted(entry.run, entry.sequence) {
+                bytes += entry.json.len();
+                if bytes > max_length {
                     return (records, true);
                 }
                 records.extend(entry.record());
@@ -107,11 +107,11 @@ impl EventLog {
     /// The events with one of these `names`, in the order of their arrival.
     pub fn named(&self, names: &[&str]) -> Vec<Record> {
         let store = self.0.borrow();
-        let named = store
+        let found = store
             .entries
             .iter()
             .filter(|entry| names.contains(&&*entry.name));
-        named.filter_map(Entry::record).collect()
+        found.filter_map(Entry::record).collect()
     }
 
     /// The events as one line of JSON each, for the new daemon of an upgrade.
@@ -145,7 +145,10 @@ impl EventLog {
     /// The names of the `members` and of all other nodes that have events, in ascending order.
     pub(super) fn nodes(&self, members: &[Member]) -> Vec<String> {
         let store = self.0.borrow();
-        let mut names = BTreeSet::from_iter(members.iter().map(|member| member.name.as_str()));
+        let mut names = members
+            .iter()
+            .map(|member| member.name.as_str())
+            .collect::<BTreeSet<_>>();
         names.extend(store.entries.iter().map(|entry| &*entry.node));
         names.into_iter().map(str::to_owned).collect()
     }

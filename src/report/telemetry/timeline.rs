@@ -105,7 +105,11 @@ impl Line {
         } else if self.nodes.len() > MAX_NAMES {
             format!("{} nodes", self.nodes.len())
         } else {
-            Vec::from_iter(self.nodes.iter().map(String::as_str)).join(", ")
+            self.nodes
+                .iter()
+                .map(String::as_str)
+                .collect::<Vec<_>>()
+                .join(", ")
         }
     }
 
@@ -151,7 +155,10 @@ mod tests {
         let cluster = ["ha1", "ha2", "ha3"].map(str::to_owned);
         let words = |line: &Line| {
             let text = line.text(false);
-            Vec::from_iter(text.split_whitespace().skip(2)).join(" ")
+            text.split_whitespace()
+                .skip(2)
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         lines(records, &cluster).iter().map(words).collect()
     }

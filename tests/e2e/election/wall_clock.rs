@@ -131,9 +131,14 @@ fn wrong_clocks_put_no_effect_before_its_cause_in_the_events(sandbox: Sandbox) -
     ];
     cluster.await_all("both moves in their order", |node| {
         let events = node.command().arg("events").succeed().unwrap_or_default();
-        let node_and_name =
-            |line: &str| Vec::from_iter(line.split_whitespace().skip(2).take(2)).join(" ");
-        let mut found = Vec::from_iter(events.lines().map(node_and_name));
+        let node_and_name = |line: &str| {
+            line.split_whitespace()
+                .skip(2)
+                .take(2)
+                .collect::<Vec<_>>()
+                .join(" ")
+        };
+        let mut found = events.lines().map(node_and_name).collect::<Vec<_>>();
         found.retain(|event| story.contains(&event.as_str()));
         found.ends_with(&story.map(str::to_owned))
     })

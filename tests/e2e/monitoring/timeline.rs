@@ -14,7 +14,12 @@ pub(super) const TESTS: &[Test] = &[
 /// The lines of `chinthe events`, each without its time and level and with single spaces.
 fn lines(node: &Node, options: &[&str]) -> Vec<String> {
     let output = node.command().arg("events").args(options).succeed();
-    let words = |line: &str| Vec::from_iter(line.split_whitespace().skip(2)).join(" ");
+    let words = |line: &str| {
+        line.split_whitespace()
+            .skip(2)
+            .collect::<Vec<_>>()
+            .join(" ")
+    };
     output.unwrap_or_default().lines().map(words).collect()
 }
 

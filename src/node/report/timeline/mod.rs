@@ -212,7 +212,12 @@ impl Task {
     }
 
     fn push(&mut self) {
-        let peers = Vec::from_iter(self.peers.borrow().iter().map(|peer| peer.address));
+        let peers = self
+            .peers
+            .borrow()
+            .iter()
+            .map(|peer| peer.address)
+            .collect::<Vec<_>>();
         let push = self.replica.next_push();
         self.send(&push, &peers);
     }

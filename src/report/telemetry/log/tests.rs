@@ -209,9 +209,9 @@ fn a_storm_displaces_no_other_event_and_is_reported_when_it_has_ended() {
         events.refill();
         events.refill();
     });
-    let records = Vec::from_iter(std::iter::from_fn(|| events.queue.try_recv().ok()));
+    let records = std::iter::from_fn(|| events.queue.try_recv().ok()).collect::<Vec<_>>();
     let after_burst = &records[event_queue::BURST as usize..];
-    let names = Vec::from_iter(after_burst.iter().map(Record::name));
+    let names = after_burst.iter().map(Record::name).collect::<Vec<_>>();
     assert_eq!(names, ["fence.up", "backend.down", "events.left_out"]);
     assert_eq!(after_burst[2].fields["count"], 5001 - event_queue::BURST);
 }

@@ -868,7 +868,9 @@ fn a_recent_takeover_of_any_node_has_its_duration_and_the_cause_of_the_former_ho
     let text = metrics().render(MetricsFormat::Text, &status(), &daemon);
     let prefix = r#"chinthe_takeover_seconds{vip="vi_1",holder="ha2","#;
     assert_eq!(
-        Vec::from_iter(text.lines().filter_map(|line| line.strip_prefix(prefix))),
+        text.lines()
+            .filter_map(|line| line.strip_prefix(prefix))
+            .collect::<Vec<_>>(),
         [
             r#"cause="resignation",trace_id="3"} 42.5"#,
             r#"cause="shutdown",trace_id="2"} 42.5"#

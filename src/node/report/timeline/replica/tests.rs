@@ -85,13 +85,17 @@ impl Cluster {
     /// Lets each node send a request in each round, until none has one. Returns the number of rounds.
     fn settle(&mut self) -> usize {
         for round in 0..100 {
-            let running =
-                Vec::from_iter((0..self.nodes.len()).filter(|index| self.nodes[*index].is_running));
-            let peers = Vec::from_iter(running.iter().map(|index| Peer {
-                address: address(*index),
-                fingerprint: self.nodes[*index].replica.fingerprint(),
-                is_live: true,
-            }));
+            let running = (0..self.nodes.len())
+                .filter(|index| self.nodes[*index].is_running)
+                .collect::<Vec<_>>();
+            let peers = running
+                .iter()
+                .map(|index| Peer {
+                    address: address(*index),
+                    fingerprint: self.nodes[*index].replica.fingerprint(),
+                    is_live: true,
+                })
+                .collect::<Vec<_>>();
             let before = self.messages;
             for from in running {
                 let mut peers = peers.clone();
@@ -100,7 +104,7 @@ impl Cluster {
                     .replica
                     .next_request(&peers, from * 7 + round);
                 if let Some((peer, request)) = request {
-                    let to = (0..).find(|to| address(*to) == peer).expect("a node");
+                    let to = (0..256).find(|to| address(*to) == peer).expect("a node");
                     self.deliver(from, to, &request);
                 }
             }
