@@ -247,7 +247,6 @@ impl Values<'_> {
                 sources: self.read()?,
                 without_default_route: self.read()?,
                 full_vips: self.pick(&[[].into(), [vip].into()])?,
-                services_with_full_backends: self.pick(&[[].into(), [service].into()])?,
                 is_table_full: self.read()?,
                 listeners: self.read()?,
                 other_address: self.read()?,

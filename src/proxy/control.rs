@@ -273,11 +273,8 @@ impl Proxy {
             counters.add_loads_to(&mut sums, table.ids());
         }
         let active: u64 = sums.values().map(|load| load.active).sum();
-        for (position, id) in table.ids().enumerate() {
-            if let Some(load) = sums.get_mut(&id) {
-                load.is_node_full = active >= self.max_connections as u64;
-                load.are_backends_full = table.pools.are_backends_full(ServiceIndex::at(position));
-            }
+        for load in sums.values_mut() {
+            load.is_node_full = active >= self.max_connections as u64;
         }
         sums
     }

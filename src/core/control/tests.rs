@@ -909,28 +909,6 @@ fn a_former_holder_in_a_ring_sends_beacons_again_only_after_its_fence_has_closed
 }
 
 #[test]
-fn full_backends_leave_a_node_without_room_only_while_it_gets_no_clients() {
-    let is_full = |service| {
-        let mut node = TestNode::holding(settings(101, &["web1"], &[]));
-        node.handle(Input::Host(crate::paths::Host {
-            services_with_full_backends: [service].into(),
-            ..Default::default()
-        }));
-        let as_holder = node.core.advertised(VIP, node.now).unwrap();
-        node.handle(Input::Link {
-            vip: VIP,
-            state: LinkState::Down,
-            mac: Mac([2; 6]),
-        });
-        node.run_for(Duration::from_secs(1));
-        let as_former_holder = node.core.advertised(VIP, node.now).unwrap();
-        [as_holder.is_full, as_former_holder.is_full]
-    };
-    assert_eq!(is_full(WEB), [false, true]);
-    assert_eq!(is_full(ServiceId(2)), [false, false]);
-}
-
-#[test]
 fn a_vip_that_is_removed_and_added_again_uses_no_term_twice() {
     let with_vip = settings(100, &["a"], &[]);
     let mut node = TestNode::holding(with_vip.clone());

@@ -189,8 +189,6 @@ pub struct Host {
     pub without_default_route: BTreeSet<IpAddr>,
     /// The VIPs with a port at which new clients have to wait on this node.
     pub full_vips: BTreeSet<VipId>,
-    /// The TCP services whose new clients would have to wait for a place at a backend.
-    pub services_with_full_backends: BTreeSet<ServiceId>,
     /// The conntrack table is full, so this node's own kernel drops the checks.
     pub is_table_full: bool,
     /// See [`Extension::listeners`](crate::Extension::listeners).

@@ -673,14 +673,8 @@ impl VipInstance {
     }
 
     /// Whether this node has no room for further clients of the VIP.
-    ///
-    /// Full backends count only while it gets no clients, so that old connections fill them. Otherwise
-    /// a limit often only paces short requests, and the shares would change with each sample.
     fn is_full(&self, context: &Context<'_>) -> bool {
-        let host = &context.node.paths.host;
-        let mut with_full_backends = host.services_with_full_backends.iter();
-        let has_full_backends = with_full_backends.any(|id| self.settings().services.contains(id));
-        host.full_vips.contains(&self.id()) || has_full_backends && !self.gets_clients()
+        context.node.paths.host.full_vips.contains(&self.id())
     }
 
     /// Whether new clients of the VIP reach this node: it has a share, or no node has one and it

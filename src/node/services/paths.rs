@@ -90,7 +90,6 @@ impl Paths {
                     .map(|crowded| crowded.service)
                     .collect(),
             };
-            let services_with_full_backends = with_full_backends(&sample.loads, config);
             let listeners = self.ports.update(sample, config, now);
             self.lacks_listener = listeners
                 .0
@@ -99,7 +98,6 @@ impl Paths {
             inputs.push(Input::Host(Host {
                 is_table_full: self.full_table.is_some(),
                 full_vips: self.ports.full_vips(&listeners, config),
-                services_with_full_backends,
                 listeners,
                 other_address: other_address(config, identity.address),
                 ..try_routes(core, config)
@@ -507,17 +505,6 @@ fn try_routes(core: &Core, config: &Config) -> Host {
         without_default_route,
         ..Host::default()
     }
-}
-
-/// The TCP services whose backends are full. A new UDP client replaces an idle session instead.
-fn with_full_backends(
-    loads: &BTreeMap<ServiceId, ServiceLoad>,
-    config: &Config,
-) -> BTreeSet<ServiceId> {
-    let services = config.services.iter();
-    let tcp = services.filter(|service| service.transport == Transport::Tcp);
-    let is_full = |id: &ServiceId| loads.get(id).is_some_and(|load| load.are_backends_full);
-    tcp.map(|service| service.id).filter(is_full).collect()
 }
 
 /// This node's own address near the first VIP that has another IP version than `node_address`.

@@ -317,7 +317,6 @@ mod tests {
                 active,
                 clients_wait,
                 is_node_full,
-                are_backends_full: false,
             };
             let (states, full) = measure(&listeners, load, ["192.0.2.2:5432"]);
             assert_eq!(states, [None]);

@@ -1,7 +1,6 @@
 //! The pools as all workers share them, and the balancing methods.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -191,16 +190,6 @@ impl PoolTable {
             return false;
         };
         !service.targets.is_empty() && service.full_endpoints().count() == service.targets.len()
-    }
-
-    /// Whether new TCP clients of the service can have to wait for a place. See [`Pool::is_full`].
-    pub(crate) fn are_backends_full(&self, service: ServiceIndex) -> bool {
-        let service = self.services.get(service.position());
-        let Some(service) = service.filter(|_| self.has_limits) else {
-            return false;
-        };
-        let full: BTreeSet<_> = service.full_endpoints().collect();
-        !full.is_empty() && service.pool.is_full(|endpoint| full.contains(&endpoint))
     }
 
     /// The targets of all services that have reached their limit of connections.

@@ -60,8 +60,6 @@ pub struct ServiceLoad {
     pub clients_wait: bool,
     /// All services together have as many connections as the node allows.
     pub is_node_full: bool,
-    /// The backends that a new client may get have reached their limits.
-    pub are_backends_full: bool,
 }
 
 /// A limit at which the proxy accepts no further client.

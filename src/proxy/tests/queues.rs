@@ -75,7 +75,7 @@ fn a_limit_is_reached_before_a_client_waits_at_it() {
 }
 
 #[test]
-fn the_backends_are_full_when_each_address_has_reached_the_limit_of_the_latest_pool() {
+fn an_address_is_full_when_it_has_reached_the_limit_of_the_latest_pool() {
     let backends = [Backend::echo(), Backend::echo()];
     let addresses = [0, 1].map(|index| (backends[index].address, 1));
     let service = Setup::default().start(&addresses);
@@ -89,21 +89,17 @@ fn the_backends_are_full_when_each_address_has_reached_the_limit_of_the_latest_p
             ..Pool::default()
         });
     };
-    let full = || {
-        let counters = service.counters();
-        let are_backends_full = counters.loads[&SERVICE].are_backends_full;
-        (counters.full_endpoints.len(), are_backends_full)
-    };
+    let full = || service.counters().full_endpoints.len();
     set_limit(1);
     let mut clients = Vec::new();
-    for expected in [(1, false), (2, true)] {
+    for expected in [1, 2] {
         let mut client = service.connect();
         exchange_byte(&mut client);
         clients.push(client);
         assert_eq!(full(), expected);
     }
     set_limit(2);
-    assert_eq!(full(), (0, false));
+    assert_eq!(full(), 0);
 }
 
 #[test]
