@@ -428,6 +428,8 @@ fn example_scrape() -> String {
             backends: vec![Backend {
                 endpoints: vec![Endpoint::default()],
                 has_other_role: true,
+                connections_limit: Some(1),
+                connections_limit_used: Some(0),
                 ..Backend::default()
             }],
             ..Service::default()

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::guard::{Reached, Reset, VipOrder, VipReport};
 use crate::members::NodeRecord;
 use crate::model::{
-    Advertisement, Advice, BackendId, Cause, CheckFailure, CheckId, CommandFailure, ConnectionList,
-    Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget, Resignation,
-    ResolvedAddress, ServiceId, Stamp, Time, Transition, Verdict, VerdictChange, VipId,
+    Advertisement, Advice, BackendId, BackendLoads, Cause, CheckFailure, CheckId, CommandFailure,
+    ConnectionList, Incarnation, LinkState, Mac, MemberId, Message, Override, OverrideTarget,
+    Resignation, ResolvedAddress, ServiceId, Stamp, Time, Transition, Verdict, VerdictChange,
+    VipId,
 };
 use crate::paths;
 
@@ -236,6 +237,8 @@ pub enum Input {
     Shutdown,
     /// Whether a new daemon is starting that will be a witness. This one hands its VIPs over first.
     BecomesWitness(bool),
+    /// The result of [`Output::CountBackendLoads`].
+    BackendLoads(BackendLoads),
 }
 
 impl Input {
@@ -266,6 +269,7 @@ impl Input {
                 | Self::PathChecked { .. }
                 | Self::Host(_)
                 | Self::Clients(_)
+                | Self::BackendLoads(_)
         )
     }
 }
@@ -329,6 +333,11 @@ pub enum Output {
     TryNeighbour { vip: VipId, address: IpAddr },
     /// The usable addresses of the backends or their shares have changed.
     PoolsChanged,
+    /// The proxy needs the new [`backend_shares`](crate::Core::backend_shares).
+    BackendSharesChanged,
+    /// Count this node's clients at each backend, after the proxy has got the latest shares.
+    /// [`Input::BackendLoads`] returns the numbers.
+    CountBackendLoads,
     /// The verdict on a backend has changed.
     BackendChanged {
         backend: BackendId,
@@ -377,10 +386,13 @@ pub(crate) struct Effects {
     pub(crate) advertise_now: bool,
     /// Something has changed that all VIPs depend on, so each has to be decided again.
     pub(crate) wakes_all_vips: bool,
+    /// The addresses or the limits of backends may have changed.
+    pub(crate) has_other_pools: bool,
 }
 
 impl Effects {
     pub(crate) fn push(&mut self, output: Output) {
+        self.has_other_pools |= matches!(output, Output::PoolsChanged);
         self.outputs.push_back(output);
     }
 

@@ -39,6 +39,7 @@
 //! | `node` | what all VIPs share, and whether this node may hold any |
 //! | `policy` | which node should hold a VIP (`policy/POLICY.md`) |
 //! | `vip` | the state machine of one VIP on this node (`vip/STATES.md`), and its ring |
+//! | `limits` | this node's share of each backend's `max_connections` |
 //! | `control` | [`Core`], the steps of a round, the supervision of guard and forwarder, `notify`, the state for a new daemon |
 
 mod model;
@@ -61,6 +62,8 @@ mod policy;
 
 mod vip;
 
+pub mod limits;
+
 mod control;
 
 pub use self::control::{
@@ -76,7 +79,6 @@ pub use self::members::{
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};
 pub use self::services::{
-    Backend, CheckResult, Endpoint, EndpointId, EndpointState, Health, Pool, PoolTarget, Pools,
-    Reach, Service,
+    Backend, CheckResult, Endpoint, EndpointState, Health, Pool, PoolTarget, Pools, Reach, Service,
 };
 pub use self::vip::VipInstance;

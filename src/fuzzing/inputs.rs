@@ -256,6 +256,11 @@ impl Values<'_> {
                 served: self.read()?,
                 last_served: [(self.read()?, self.duration()?)].into(),
             }),
+            Kind::BackendLoads => {
+                let backend = core.services()[0].backends().first()?;
+                let address = backend.endpoints().first()?.address()?;
+                Input::BackendLoads([((address, backend.id()).into(), self.read()?)].into())
+            }
             Kind::Adopt => Input::Adopt(vip),
             Kind::Addition => Input::Addition {
                 vip,

@@ -28,7 +28,7 @@ use crate::udp::session;
 use crate::worker::Worker;
 use crate::worker::inbox::{WorkerInbox, is_closed};
 use chinthe_config as config;
-use chinthe_core::{Pools, ServiceId, Time};
+use chinthe_core::{BackendLoads, BackendShares, Pools, ServiceId, Time};
 
 /// The listeners that change together with a [`Plan`].
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ pub struct Proxy {
     service_table: Mutex<ServiceTable>,
     /// Connections that the kernel forwards.
     forwarded: Mutex<Forwarded>,
-    max_connections: usize,
+    limits: Arc<NodeLimits>,
     source_ports: Arc<SourcePorts>,
 }
 
@@ -99,7 +99,7 @@ impl Proxy {
             workers: Vec::with_capacity(workers),
             service_table: Mutex::new(service_table),
             forwarded: Mutex::default(),
-            max_connections,
+            limits: Arc::clone(&limits),
             source_ports,
         };
         let parts = listeners.into_iter().zip(plans).zip(event_loops);
@@ -161,6 +161,27 @@ impl Proxy {
     pub fn set_pools(&self, pools: Pools) {
         let pools = self.service_table().pool_table(pools);
         self.notify_all(|inbox| inbox.pools = Some(Arc::clone(&pools)));
+    }
+
+    /// Sets this proxy's shares of the backends' limits. They are in force when the call returns.
+    /// Until the first call, the proxy has each limit to itself.
+    ///
+    /// TCP connections beyond a share continue. UDP sessions beyond it end unless they expect an
+    /// answer; each further call looks for them again.
+    pub fn set_shares(&self, shares: BackendShares) {
+        if self.service_table().set_shares(shares) {
+            self.notify_all(|inbox| inbox.has_other_shares = true);
+        }
+    }
+
+    /// The argument of the last [`set_shares`](Self::set_shares).
+    pub fn shares(&self) -> BackendShares {
+        self.service_table().shares.clone().unwrap_or_default()
+    }
+
+    /// The open and waiting clients of each address of a backend that has any.
+    pub fn backend_loads(&self) -> BackendLoads {
+        self.service_table().backend_loads()
     }
 
     /// Accepts the clients in the listeners' queues, then closes all listeners. Open connections
@@ -241,7 +262,7 @@ impl Proxy {
         let mut sum = Counters {
             loads: self.loads(),
             workers: self.workers.len() as u64,
-            connections_limit: self.max_connections as u64,
+            connections_limit: self.limits.max_connections as u64,
             ..Counters::default()
         };
         let table = self.service_table();
@@ -274,7 +295,7 @@ impl Proxy {
         }
         let active: u64 = sums.values().map(|load| load.active).sum();
         for load in sums.values_mut() {
-            load.is_node_full = active >= self.max_connections as u64;
+            load.is_node_full = active >= self.limits.max_connections as u64;
         }
         sums
     }
@@ -360,7 +381,21 @@ impl Proxy {
         }
     }
 
-    fn service_table(&self) -> MutexGuard<'_, ServiceTable> {
+    /// The counters of the limits: of the node, of its UDP sessions, of all services, and of their
+    /// places in the accept queue.
+    #[cfg(test)]
+    pub(crate) fn count_places(&self) -> [usize; 4] {
+        let table = self.service_table();
+        let services = || table.shared_services();
+        [
+            self.limits.connections.open(),
+            self.limits.sessions.open(),
+            services().map(|shared| shared.connections.open()).sum(),
+            services().map(|shared| shared.unaccepted.open()).sum(),
+        ]
+    }
+
+    pub(crate) fn service_table(&self) -> MutexGuard<'_, ServiceTable> {
         self.service_table
             .lock()
             .unwrap_or_else(PoisonError::into_inner)

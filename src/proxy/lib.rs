@@ -1,7 +1,7 @@
 //! The proxy: accepts clients and relays bytes between each client and one backend.
 //!
 //! ```text
-//!                  Plan, Pools              Counters, loop counts
+//!                  Plan, Pools, shares      Counters, loop counts
 //!   driver thread ───────┐                           ▲
 //!                        ▼                           │
 //!   clients ──▶ workers: one thread with one epoll instance per core ──▶ backends

@@ -34,6 +34,7 @@ const DRAINED_BACKENDS: u16 = 4;
 const UNSTEADY_SERVICES: u16 = 10;
 const NEWEST_GENERATION: u16 = 11;
 const FILE_GENERATIONS: u16 = 12;
+const BACKEND_LOADS: u16 = 13;
 const STEADY_BACKENDS: u16 = 16;
 const LOST_BACKENDS: u16 = 17;
 const WALL_CLOCK_MICROSECONDS: u16 = 19;
@@ -64,6 +65,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
         unsteady_services,
         newest_generation,
         file_generations,
+        backend_loads,
         steady_backends,
         lost_backends,
     } = &advertisement.extension;
@@ -74,6 +76,7 @@ pub fn encode(message: &Message) -> Vec<u8> {
     add_extension(&mut bytes, UNSTEADY_SERVICES, unsteady_services);
     add_extension(&mut bytes, NEWEST_GENERATION, newest_generation);
     add_extension(&mut bytes, FILE_GENERATIONS, file_generations);
+    add_extension(&mut bytes, BACKEND_LOADS, backend_loads);
     add_extension(&mut bytes, STEADY_BACKENDS, steady_backends);
     add_extension(&mut bytes, LOST_BACKENDS, lost_backends);
     add_extension(
@@ -111,6 +114,7 @@ fn read_extensions(mut bytes: &[u8], advertisement: &mut Advertisement) -> Resul
             UNSTEADY_SERVICES => extension.unsteady_services = read(value),
             NEWEST_GENERATION => extension.newest_generation = read(value),
             FILE_GENERATIONS => extension.file_generations = read(value),
+            BACKEND_LOADS => extension.backend_loads = read(value),
             STEADY_BACKENDS => extension.steady_backends = read(value),
             LOST_BACKENDS => extension.lost_backends = read(value),
             WALL_CLOCK_MICROSECONDS => advertisement.wall_clock_microseconds = read(value),

@@ -110,6 +110,8 @@ impl World {
                     self.check_backend_soon(index, backend.0 as usize);
                 }
             }
+            // The backends have no limits here; see `limits`.
+            Output::BackendSharesChanged | Output::CountBackendLoads => {}
             Output::MemberRemoved { member } => self.forget_views(index, member),
             Output::Conflict { vip, by } => {
                 self.trace.note(now, || {

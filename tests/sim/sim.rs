@@ -9,6 +9,7 @@
 //!   wrong, and `inject` lets it happen. `invariants` checks the promises of `src/core/PROTOCOL.md`
 //!   after every event, `converged` the state at the end, and `gaps` the time of one more takeover.
 //! * `policy` plays half an hour of lasting faults and commands, and checks who holds each VIP.
+//! * `limits` plays clients and proxies, and checks that a backend's limit holds for all nodes together.
 //! * Faults at exact `steps` of an election: `scenarios` has named scripts, and `search` tries all
 //!   placements.
 //! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`),
@@ -39,6 +40,7 @@ mod inject;
 mod invariants;
 mod invariants_tests;
 mod kernel;
+mod limits;
 mod machine;
 mod network;
 mod next_steps;

@@ -23,7 +23,7 @@ pub struct Backend {
     pub weight: u16,
     /// Whether the backend is used only while no other backend is usable.
     pub backup: bool,
-    /// Open connections from one node; `None` for no limit.
+    /// Open connections from all nodes together; `None` for no limit.
     pub max_connections: Option<usize>,
     /// The header that tells the backend the client's address.
     pub proxy_header: Option<ProxyHeader>,

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::event::{Effects, Output};
 use crate::guard::VipOrder;
+use crate::limits::Limits;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{
     Advertisement, Extension, Incarnation, ListenerState, Listeners, Time, VipState, wildcard,
@@ -120,6 +121,7 @@ impl Advertiser {
         &mut self,
         node: &mut NodeState,
         vips: &[VipInstance],
+        limits: &mut Limits,
         now: Time,
         effects: &mut Effects,
     ) {
@@ -142,6 +144,7 @@ impl Advertiser {
             node.fence_closes_at = now + node.timing.fence();
         }
         self.interval = interval_to_advertise(node, vips, now);
+        limits.publish(node, now);
         effects.push(Output::Advertise(self.broadcast(node, vips, now)));
         self.schedule_next(node, vips, now);
     }
@@ -240,6 +243,7 @@ impl Advertiser {
                 listeners: listeners(node, vips),
                 other_address: node.paths.host.other_address,
                 drained_backends: node.drained_backends,
+                backend_loads: node.backend_loads.clone(),
                 newest_generation: node.files.newest_generation(),
                 file_generations: node.files.to_advertise(&node.members, now),
                 unsteady_services: node.results.unsteady_services(),

@@ -32,12 +32,13 @@ use crate::election::quorum::Quorum;
 use crate::election::{self, Election, Outbox};
 use crate::event::{Effects, Input, Output};
 use crate::guard::{GuardVip, Inherited, VipOrder};
+use crate::limits::{LimitUse, Limits};
 use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
-    AdminState, Advertisement, BackendId, Cause, CheckId, CommandFailure, Holder, Indicator,
-    LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason, ServiceId,
-    Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
+    AdminState, Advertisement, BackendId, BackendShares, Cause, CheckId, CommandFailure, Holder,
+    Indicator, LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason,
+    ServiceId, Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
 };
 use crate::node::{Context, NodeState, Streak};
 use crate::paths;
@@ -72,6 +73,7 @@ pub struct Core {
     agenda: Agenda,
     path_plan: PathPlan,
     waiting_clients: WaitingClients,
+    limits: Limits,
     effects: Effects,
 }
 
@@ -99,6 +101,7 @@ impl Core {
             agenda,
             path_plan: PathPlan::default(),
             waiting_clients: WaitingClients::default(),
+            limits: Limits::new(),
             effects: Effects::default(),
             node,
         };
@@ -151,6 +154,7 @@ impl Core {
         }
         self.assign_indicators(now);
         self.retire_votes();
+        self.limits.reload();
         self.orphans.find(&self.node, &self.vips, now);
         // Apply the overrides again: some may name backends or VIPs that this reload has added.
         self.apply_overrides_at = Some(Time::ZERO);
@@ -352,6 +356,7 @@ impl Core {
                 effects.wakes_all_vips = true;
             }
             Input::Transfers(transfers) => node.transfers.record(transfers, now),
+            Input::BackendLoads(loads) => self.limits.record_loads(&loads),
             Input::Synced => node.readiness.set_synced(),
             Input::Shutdown => {
                 node.record_stop_request(now);
@@ -540,6 +545,7 @@ impl Core {
             self.node.readiness.deadline(),
             self.apply_overrides_at,
             self.waiting_clients.deadline,
+            self.limits.deadline(),
             self.node.services.slow_start_deadline(),
             self.quorum().and_then(|quorum| quorum.request_due_at(now)),
         ];
@@ -575,13 +581,26 @@ impl Core {
         }
         let due = self.with_groups(self.agenda.due(now));
         self.update_results(&due, wakes_all, now);
+        let has_other_nodes = wakes_all || !due.is_empty();
         if !due.is_empty() {
             self.decide_vips(due, now);
         }
+        self.limits.update(
+            &self.node,
+            &self.vips,
+            has_other_nodes,
+            now,
+            &mut self.effects,
+        );
         self.request_votes(now);
         self.send_resignations(now);
-        self.advertiser
-            .update(&mut self.node, &self.vips, now, &mut self.effects);
+        self.advertiser.update(
+            &mut self.node,
+            &self.vips,
+            &mut self.limits,
+            now,
+            &mut self.effects,
+        );
         self.send_replies(now);
         self.reset_waiting_clients(now);
     }
@@ -1176,6 +1195,16 @@ impl Core {
         let mut services = self.node.configured_services();
         let (settings, service) = services.find(|(settings, _)| settings.id == id)?;
         Some(service.pool(settings))
+    }
+
+    /// This node's shares of the backends' limits, for its running daemon and its old ones together.
+    pub fn backend_shares(&self) -> &BackendShares {
+        &self.limits.shares
+    }
+
+    /// How much of a backend's limit the cluster uses; `None` if the backend has no limit.
+    pub fn limit_use(&self, backend: BackendId) -> Option<LimitUse> {
+        self.limits.use_of(self.backend(backend)?.1)
     }
 
     /// The service with this id.

@@ -80,6 +80,11 @@ impl Core {
         // An outdated advertisement can be a recording, whose nodes and files are long gone.
         if !known.is_some_and(|member| member.has_advertised(incarnation, advertisement.sequence)) {
             self.contact_mentioned(&advertisement, now);
+            let loads = &advertisement.extension.backend_loads;
+            let known = self.node.members.get(from).map(Member::advertisement);
+            if known.is_none_or(|known| known.extension.backend_loads != *loads) {
+                self.limits.record_other_reports();
+            }
             let generations = &advertisement.extension.file_generations;
             if self.node.files.learn(generations) {
                 self.effects.publish_node_change();

@@ -14,6 +14,7 @@ use super::Core;
 use crate::election::Election;
 use crate::election::quorum::{Quorum, SavedVotes};
 use crate::event::{Input, Output};
+use crate::limits::{Limits, SavedLimits};
 use crate::members::{Losses, Roster};
 use crate::model::{MemberId, Settings, Time, VipId};
 use crate::node::{Files, Readiness};
@@ -36,6 +37,7 @@ pub struct SavedState {
     files: Files,
     votes: Option<SavedVotes>,
     services: Services,
+    limits: SavedLimits,
     vips: BTreeMap<VipId, SavedVip>,
 }
 
@@ -53,8 +55,13 @@ impl Core {
     /// as much time as possible.
     pub fn save(&mut self, now: Time) -> SavedState {
         self.effects.advertise_now = true;
-        self.advertiser
-            .update(&mut self.node, &self.vips, now, &mut self.effects);
+        self.advertiser.update(
+            &mut self.node,
+            &self.vips,
+            &mut self.limits,
+            now,
+            &mut self.effects,
+        );
         let context = self.node.context(now);
         SavedState {
             sequence: self.node.sequence,
@@ -68,6 +75,7 @@ impl Core {
             files: self.node.files.clone(),
             votes: self.quorum().map(Quorum::save),
             services: self.node.services.clone(),
+            limits: self.limits.save(),
             vips: self
                 .vips
                 .iter()
@@ -115,6 +123,7 @@ impl Core {
             inherited.set_listening(own.is_listening() || inherited.is_listening());
         }
         node.services = state.services;
+        self.limits = Limits::restore(state.limits);
         // A node that the new configuration makes a witness inherits no VIP. Its guard then removes
         // all addresses.
         if !node.settings.witness {

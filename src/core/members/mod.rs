@@ -243,9 +243,13 @@ impl Members {
             confirmed_dead: false,
         };
         member.record_arrival(now);
-        let news = self
-            .get(id)
-            .map_or(News::Member, |before| member.news_since(before));
+        // The loads of backends change all the time and concern no VIP, so the comparison omits them.
+        let loads = std::mem::take(&mut member.advertisement.extension.backend_loads);
+        let news = self.get_mut(id).map_or(News::Member, |before| {
+            before.advertisement.extension.backend_loads.clear();
+            member.news_since(before)
+        });
+        member.advertisement.extension.backend_loads = loads;
         match self.position(id) {
             Ok(index) => self.list[index].1 = member,
             Err(index) => self.list.insert(index, (id, member)),
@@ -786,6 +790,12 @@ impl Member {
     /// Whether the member's state is `Alive` or `Suspect`.
     pub fn is_present(&self, now: Time) -> bool {
         self.state(now) <= MemberState::Suspect
+    }
+
+    /// Whether the member may have open connections: it is present, or it is leaving and still
+    /// advertises. A stopping node does that while its connections drain.
+    pub(crate) fn may_have_connections(&self, now: Time) -> bool {
+        self.is_present(now) || self.advertisement.leaving && now < self.unresponsive_at
     }
 
     /// Whether the member runs, and has advertised within four of its intervals.

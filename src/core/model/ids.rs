@@ -65,6 +65,51 @@ impl PortId {
     }
 }
 
+/// One address of one backend. Several backends of a service can have the same address, for example
+/// a database server as a replica and as the primary.
+///
+/// Endpoints are ordered by address first, which [`Pool::state_at`](crate::Pool::state_at) needs. They are serialized as
+/// pairs, because daemons of different versions exchange pools during an upgrade.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(from = "(SocketAddr, BackendId)", into = "(SocketAddr, BackendId)")]
+pub struct EndpointId {
+    /// Where the backend listens.
+    pub address: SocketAddr,
+    /// The backend's id.
+    pub backend: BackendId,
+}
+
+impl EndpointId {
+    /// The endpoint of `backend` at `address`.
+    pub fn new(address: SocketAddr, backend: BackendId) -> Self {
+        Self { address, backend }
+    }
+
+    /// A hash that is the same on all nodes and in all versions. It stands for the endpoint in
+    /// advertisements.
+    pub fn short(self) -> u32 {
+        let ip = match self.address.ip() {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        let parts = [(ip >> 64) as u64, ip as u64, self.address.port().into()];
+        let mix = |sum, part: u64| hash(sum ^ part);
+        parts.into_iter().fold(hash(self.backend.0), mix) as u32
+    }
+}
+
+impl From<(SocketAddr, BackendId)> for EndpointId {
+    fn from((address, backend): (SocketAddr, BackendId)) -> Self {
+        Self { address, backend }
+    }
+}
+
+impl From<EndpointId> for (SocketAddr, BackendId) {
+    fn from(endpoint: EndpointId) -> Self {
+        (endpoint.address, endpoint.backend)
+    }
+}
+
 /// The finalizer of `SplitMix64`: every bit of the result depends on every bit of the argument.
 pub(crate) fn hash(bits: u64) -> u64 {
     let bits = bits.wrapping_add(0x9e37_79b9_7f4a_7c15);

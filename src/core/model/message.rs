@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
-    Cause, IndicatorId, IndicatorReport, MemberId, PortId, Reason, ServiceId, Verdict, VipId,
-    VipState, Voters,
+    Cause, IndicatorId, IndicatorReport, LoadReports, MemberId, PortId, Reason, ServiceId, Verdict,
+    VipId, VipState, Voters,
 };
 
 /// The priority of the node whose own address the VIP is (RFC 9568 section 5.2.4).
@@ -165,6 +165,8 @@ pub struct Extension {
     /// The generations that the sender knows. Empty while all running nodes have its file and its
     /// `newest_generation`.
     pub file_generations: Vec<FileGeneration>,
+    /// The sender's use of the backends that have a limit or `leastconn`. Empty in a cluster at rest.
+    pub backend_loads: LoadReports,
     /// The backends that are down on another node, while no check of them has failed or been late on the
     /// sender for five minutes, or since a start at least 15 s ago.
     pub steady_backends: BackendSet,

@@ -175,7 +175,7 @@ pub struct BackendSettings {
     pub weight: u16,
     /// The backend gets clients only while no earlier one is up.
     pub is_backup: bool,
-    /// How many connections each address may have from this node; `None` for no limit.
+    /// How many connections each address may have from all nodes together; `None` for no limit.
     pub max_connections: Option<usize>,
     /// The version of the PROXY protocol header, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,

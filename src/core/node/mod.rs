@@ -20,7 +20,8 @@ use crate::event::{Effects, Output};
 use crate::members::{Member, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
-    AdminState, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time, VipSettings,
+    AdminState, LoadReports, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time,
+    VipSettings,
 };
 use crate::paths::Paths;
 use crate::services::{Peers, Service, Services};
@@ -73,6 +74,8 @@ pub(crate) struct NodeState {
     pub(crate) admin_state: AdminState,
     /// See [`Extension::drained_backends`](crate::Extension::drained_backends).
     pub(crate) drained_backends: u64,
+    /// See [`Extension::backend_loads`](crate::Extension::backend_loads).
+    pub(crate) backend_loads: LoadReports,
     pub(crate) files: Files,
     pub(crate) services: Services,
     pub(crate) readiness: Readiness,
@@ -118,6 +121,7 @@ impl NodeState {
             overrides: Overrides::default(),
             admin_state: AdminState::Ready,
             drained_backends: 0,
+            backend_loads: LoadReports::new(),
             files,
             services,
             readiness: Readiness::new(settings.expected_peers, timing, settings.sync_timeout, now),

@@ -128,6 +128,11 @@ impl Readiness {
         self.synced = true;
     }
 
+    /// Whether the peers' state has arrived, or the wait for it is over.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.synced
+    }
+
     /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
     /// round of health checks.
     pub(crate) fn update(&mut self, facts: &ReadinessFacts, now: Time) -> bool {

@@ -542,7 +542,7 @@ impl Backend {
 
     /// The connection limit of one of the backend's addresses: the one that its agent has set, or
     /// else the configured one. `None` for no limit.
-    pub(super) fn max_connections(&self, address: SocketAddr) -> Option<usize> {
+    pub(crate) fn max_connections(&self, address: SocketAddr) -> Option<usize> {
         let endpoint = self
             .endpoints
             .iter()

@@ -18,7 +18,7 @@ pub use self::backend::Backend;
 pub(crate) use self::endpoint::CheckRun;
 pub use self::endpoint::Endpoint;
 pub use self::health::{CheckResult, Health};
-pub use self::pool::{EndpointId, EndpointState, Pool, PoolTarget, Pools};
+pub use self::pool::{EndpointState, Pool, PoolTarget, Pools};
 pub(crate) use self::reach::Peers;
 pub use self::reach::Reach;
 pub(crate) use self::set::Services;

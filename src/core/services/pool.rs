@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Backend, Endpoint, Service};
 use crate::model::{
-    AdminState, BackendAddress, BackendId, Balance, MemberId, ProxyHeader, ServiceId,
+    AdminState, BackendAddress, BackendId, Balance, EndpointId, MemberId, ProxyHeader, ServiceId,
     ServiceSettings, Verdict,
 };
 
@@ -65,39 +65,6 @@ mod as_pairs {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<States, D::Error> {
         Vec::deserialize(from).map(States::from_iter)
-    }
-}
-
-/// One address of one backend. Several backends of a service can have the same address, for example
-/// a database server as a replica and as the primary.
-///
-/// Endpoints are ordered by address first, which [`Pool::state_at`] needs. They are serialized as
-/// pairs, because daemons of different versions exchange pools during an upgrade.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(from = "(SocketAddr, BackendId)", into = "(SocketAddr, BackendId)")]
-pub struct EndpointId {
-    /// Where the backend listens.
-    pub address: SocketAddr,
-    /// The backend's id.
-    pub backend: BackendId,
-}
-
-impl EndpointId {
-    /// The endpoint of `backend` at `address`.
-    pub fn new(address: SocketAddr, backend: BackendId) -> Self {
-        Self { address, backend }
-    }
-}
-
-impl From<(SocketAddr, BackendId)> for EndpointId {
-    fn from((address, backend): (SocketAddr, BackendId)) -> Self {
-        Self { address, backend }
-    }
-}
-
-impl From<EndpointId> for (SocketAddr, BackendId) {
-    fn from(endpoint: EndpointId) -> Self {
-        (endpoint.address, endpoint.backend)
     }
 }
 
@@ -214,7 +181,7 @@ pub struct PoolTarget {
     pub instance: u16,
     /// Relative share of the new connections.
     pub weight: u16,
-    /// How many connections this address may have at once, over all workers. `None` means no limit.
+    /// How many connections this address may have at once, over all nodes. `None` means no limit.
     pub max_connections: Option<usize>,
     /// The version of the PROXY protocol header, if the backend expects one.
     pub proxy_header: Option<ProxyHeader>,
@@ -236,11 +203,6 @@ impl PoolTarget {
             proxy_header: None,
             is_unchecked: false,
         }
-    }
-
-    /// Whether the target takes no further connection while it has `open` ones.
-    pub fn is_full(&self, open: usize) -> bool {
-        self.max_connections.is_some_and(|limit| open >= limit)
     }
 
     /// The backend and its address.

@@ -85,6 +85,7 @@ pub(crate) fn combine(
     let merger = VipMerger::new(&names, of_haproxy, closed_ports, host, reports);
     let (mut vips, checks) = merger.merge(nodes, &vrrp_peers);
     dead_interval::choose(&mut vips, &services, &mut reports[0]);
+    report_shared_limits(&vips, &services, reports);
     let of_keepalived = services
         .iter_mut()
         .filter(|service| service.file < nodes.len());
@@ -137,6 +138,28 @@ pub(crate) fn combine(
         checks,
         vips,
         services,
+    }
+}
+
+/// Asks for a decision about each service with a server's `maxconn`, if several nodes serve at the
+/// same time. Each haproxy had that limit to itself, and now the nodes share it.
+fn report_shared_limits(vips: &[Vip], services: &[Service], reports: &mut [Report]) {
+    let preferred: HashSet<_> = vips.iter().map(Vip::preferred_node).collect();
+    if preferred.len() < 2 {
+        return;
+    }
+    let has_limit = |backend: &Backend| {
+        let limit = backend.options.get(key::SERVICE_BACKEND_MAX_CONNECTIONS);
+        limit.is_some()
+    };
+    for service in services {
+        if service.backends.iter().any(has_limit) {
+            let text = format!(
+                "{}: a server's `maxconn` now counts for all nodes together, and the VIPs prefer different nodes; if it was one node's part of what the server accepts, raise the backend's `max_connections` to the sum",
+                service.origin
+            );
+            reports[service.file].add(service.line, Severity::Decide, text);
+        }
     }
 }
 

@@ -37,6 +37,14 @@ impl Vip {
     pub(crate) fn first(&self) -> &Instance {
         &self.instances[0].1
     }
+
+    /// The node with the highest priority. `None` if that is a node whose file is not imported.
+    pub(crate) fn preferred_node(&self) -> Option<&str> {
+        let instances = self.instances.iter();
+        let (node, best) = instances.max_by_key(|(_, instance)| instance.priority)?;
+        let is_known = self.instances.len() > 1 || i16::from(best.priority) > DEFAULT_PRIORITY;
+        is_known.then_some(node)
+    }
 }
 
 /// An entry of `track`.

@@ -153,6 +153,8 @@ impl Driver {
                 RoundStep::Output(output) => self.carry_out(output),
                 RoundStep::SendOrders => {
                     self.carry_out_outputs();
+                    let loads = self.services.exchange_shares(&self.core);
+                    self.handle_all(Vec::from_iter(loads));
                     if self
                         .services
                         .pools_deadline()
@@ -181,7 +183,7 @@ impl Driver {
                     self.guard.send_orders();
                     self.wait(
                         self.services
-                            .pools_deadline()
+                            .deadline()
                             .map_or(deadline, |at| at.min(deadline)),
                     );
                     self.stop_with_launcher();
@@ -733,6 +735,8 @@ impl Driver {
                 self.network.mark_values_outdated();
                 self.services.has_outdated_pools = true;
             }
+            Output::BackendSharesChanged => self.services.has_outdated_shares = true,
+            Output::CountBackendLoads => self.services.owes_loads = true,
             Output::BackendChanged { backend, change } => {
                 self.report.report_verdict(backend, change, &self.core);
             }

@@ -661,6 +661,7 @@ impl Snapshot {
         });
         let counted = counters.backends.get(&id);
         let traffic = counted.cloned().unwrap_or_default();
+        let limit_use = self.core.limit_use(id);
         Some(status::Backend {
             name: configured.name.clone(),
             address: configured.address.to_string(),
@@ -683,6 +684,8 @@ impl Snapshot {
             connections_total: counted.map(|counted| counted.connections),
             connections_elsewhere: others.get(&id.0).map_or(0, |(open, _)| *open),
             total_elsewhere: others.get(&id.0).map_or(0, |(_, total)| *total),
+            connections_limit: limit_use.map(|of_cluster| of_cluster.limit),
+            connections_limit_used: limit_use.map(|of_cluster| of_cluster.open),
             usable: backend.is_usable(),
             last_check_failed: backend.last_checks_failed(),
             check_period_ms: (configured.check.interval + configured.check.timeout).as_millis()

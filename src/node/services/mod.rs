@@ -24,7 +24,7 @@ use crate::setup::listeners::{Listener, Opened};
 use crate::trial::ClientHistory;
 use crate::upgrade::OldDaemons;
 use chinthe_config::{Forward, Transport};
-use chinthe_core::{Core, Input, Time, VipId};
+use chinthe_core::{BackendShares, Core, Input, Time, VipId};
 use chinthe_privileged::clock;
 use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy::{ConnectionCount, Plan, Proxy};
@@ -60,10 +60,16 @@ pub(crate) struct Services {
     /// The core has changes that the pools don't have yet.
     pub(crate) has_outdated_pools: bool,
     may_update_pools_at: Time,
+    /// The core or an old daemon has news for [`exchange_shares`](Self::exchange_shares).
+    pub(crate) has_outdated_shares: bool,
+    /// The core waits for [`Input::BackendLoads`].
+    pub(crate) owes_loads: bool,
 }
 
 impl Services {
     pub(crate) fn new(proxy: Proxy, listeners: ProxyListeners, forwarding: Forwarding) -> Self {
+        // The limits belong to the cluster, so the proxy has no part of them until the core has decided.
+        proxy.set_shares(BackendShares::new());
         Self {
             proxy: Arc::new(proxy),
             listeners,
@@ -77,6 +83,8 @@ impl Services {
             overlap_until: None,
             has_outdated_pools: false,
             may_update_pools_at: Time::ZERO,
+            has_outdated_shares: false,
+            owes_loads: false,
         }
     }
 
@@ -131,6 +139,23 @@ impl Services {
         self.has_outdated_pools.then_some(self.may_update_pools_at)
     }
 
+    /// When the control loop has to run for the pools or for an old daemon.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        let deadlines = [self.pools_deadline(), self.old_daemons.deadline()];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Passes changed shares of the backends' limits to the proxy and to old daemons. Returns their
+    /// clients, if the core has asked for them.
+    pub(crate) fn exchange_shares(&mut self, core: &Core) -> Option<Input> {
+        if !self.has_outdated_shares && !self.owes_loads {
+            return None;
+        }
+        let loads = self.old_daemons.divide_shares(core, &self.proxy)?;
+        self.has_outdated_shares = false;
+        std::mem::take(&mut self.owes_loads).then_some(Input::BackendLoads(loads))
+    }
+
     /// Supervises workers, listeners, old daemons and the forwarder.
     pub(crate) fn update(&mut self, core: &Core, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         match self.workers.update(&self.proxy.loop_counts(), now) {
@@ -156,7 +181,9 @@ impl Services {
             self.replan(opened, core, node);
         }
         let has_moved = self.forwarding.follow_vips(core, &node.config);
-        if self.old_daemons.update(now) || has_moved {
+        let has_reports = self.old_daemons.update(now);
+        self.has_outdated_shares |= has_reports;
+        if has_reports || has_moved {
             self.has_outdated_pools |= self.old_daemons.need_pools();
             self.count_other_connections();
         }

@@ -10,7 +10,7 @@ use super::forwarding::Forwarding;
 use super::ports::{Ports, Sample};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
-use chinthe_config::{self as config, Active, Announce, Config, Transport};
+use chinthe_config::{self as config, Active, Announce, Config};
 use chinthe_core::paths::{
     Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
 };
@@ -18,7 +18,7 @@ use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, Servic
 use chinthe_health::{PathCheck, PathOutcome, PathSource};
 use chinthe_privileged::forwarding::conntrack_setting;
 use chinthe_privileged::probes::{last_served, tcp_listeners};
-use chinthe_proxy::{Proxy, ServiceLoad};
+use chinthe_proxy::Proxy;
 use chinthe_report::status::{
     CheckedPath, Excerpt, PathError, PathFault, Problem, local_port_name,
 };

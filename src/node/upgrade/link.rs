@@ -63,6 +63,14 @@ pub(crate) enum Message {
     /// From an old daemon, in an attached memory file: for each service and backend the open
     /// connections, and the bytes since the last such message.
     Traffic,
+    /// From an old daemon, in an attached memory file: its clients and places at each address of a
+    /// backend. It precedes each `Traffic`. Version 0.6 doesn't send it.
+    Loads {
+        /// The time in the last `Shares` that the old daemon has applied.
+        shares_of: Time,
+    },
+    /// For an old daemon, in an attached memory file: its shares of the backends' limits, as of this time.
+    Shares(Time),
     /// For an old daemon, in an attached memory file: the pools of the running daemon.
     Pools,
     /// For an old daemon: cut the connections through these addresses, which this machine no longer

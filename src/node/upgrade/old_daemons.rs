@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use super::{Link, Message, Purpose, Sockets};
 use chinthe_config::Service;
-use chinthe_core::{BackendId, ServiceId, Time};
+use chinthe_core::limits::{self, OldLoads};
+use chinthe_core::{BackendId, BackendLoads, Core, Endpoint, EndpointId, ServiceId, Time};
 use chinthe_privileged::clock;
 use chinthe_privileged::guard::Guard;
 use chinthe_privileged::launcher::files::from_memory_file;
@@ -23,7 +24,11 @@ use chinthe_proxy::{
 /// While this many old daemons still have connections, a further upgrade is refused.
 const MAX_OLD_DAEMONS: usize = 32;
 /// How often an old daemon reports its connections.
-const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the new clients of backends with a limit wait for the first report of an old daemon.
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often the links are read during that wait.
+const FIRST_REPORT_POLL: Duration = Duration::from_millis(2);
 /// How long a replaced daemon keeps its admin server, to finish the requests that it has accepted.
 /// One of them has asked for the upgrade.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
@@ -47,6 +52,31 @@ struct OldDaemon {
     traffic: TrafficReport,
     /// Whether the present pools were sent to this daemon.
     has_pools: bool,
+    loads: OldLoads,
+    /// The daemon sends [`Message::Loads`].
+    has_sent_loads: bool,
+    /// When the daemon last got more places. A report from before that is outdated.
+    placed_at: Time,
+    /// Until when the first report is awaited. `None` after it has arrived.
+    awaited_until: Option<Time>,
+}
+
+impl OldDaemon {
+    /// Derives the loads of a daemon of version 0.6, which reports only the connections of each
+    /// backend. They count in equal parts at the backend's addresses.
+    fn estimate_loads(&mut self, core: &Core) {
+        self.loads.clear();
+        for ((_, id), traffic) in &self.traffic {
+            let endpoints = core
+                .backend(*id)
+                .map_or(&[][..], |(_, backend)| backend.endpoints());
+            let open = u32::try_from(traffic.open).unwrap_or(u32::MAX);
+            for address in endpoints.iter().filter_map(Endpoint::address) {
+                let one = self.loads.entry(EndpointId::new(address, *id)).or_default();
+                one.load.open = open.div_ceil(endpoints.len() as u32);
+            }
+        }
+    }
 }
 
 impl OldDaemons {
@@ -55,6 +85,10 @@ impl OldDaemons {
             link,
             traffic: Vec::new(),
             has_pools: false,
+            loads: OldLoads::new(),
+            has_sent_loads: false,
+            placed_at: Time::ZERO,
+            awaited_until: Some(clock::now() + FIRST_REPORT_TIMEOUT),
         });
         self.read_at = Time::ZERO;
     }
@@ -75,22 +109,74 @@ impl OldDaemons {
         if self.daemons.is_empty() || now < self.read_at {
             return false;
         }
-        self.read_at = now + REPORT_INTERVAL / 2;
         self.daemons.retain_mut(|daemon| {
+            daemon.awaited_until.take_if(|until| now >= *until);
             loop {
                 match daemon.link.receive(Time::ZERO) {
+                    Ok((Message::Loads { shares_of }, Some(file))) => {
+                        daemon.has_sent_loads = true;
+                        if shares_of >= daemon.placed_at
+                            && let Ok(loads) = from_memory_file::<Vec<_>>(file.into())
+                        {
+                            daemon.loads = loads.into_iter().collect();
+                        }
+                    }
                     Ok((Message::Traffic, Some(file))) => {
                         daemon.traffic = from_memory_file(file.into()).unwrap_or_default();
                         for (owner, traffic) in &daemon.traffic {
                             self.relayed.0.entry(*owner).or_default().bytes += traffic.bytes;
                         }
+                        daemon.awaited_until = None;
                     }
                     Ok(_) => {}
                     Err(error) => return error.kind() == io::ErrorKind::TimedOut,
                 }
             }
         });
+        if self.are_awaited() {
+            self.read_at = now + FIRST_REPORT_POLL;
+        } else {
+            self.read_at = now + REPORT_INTERVAL / 2;
+        }
         true
+    }
+
+    /// Whether the connections of an old daemon are not known yet.
+    fn are_awaited(&self) -> bool {
+        self.daemons.iter().any(|one| one.awaited_until.is_some())
+    }
+
+    /// When [`update`](Self::update) is due, if new clients may be waiting for its result.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.are_awaited().then_some(self.read_at)
+    }
+
+    /// Divides the node's shares of the backends' limits between the old daemons and the `proxy` of this
+    /// one. Returns the clients of all of them; `None` while those of an old daemon are unknown.
+    pub(crate) fn divide_shares(&mut self, core: &Core, proxy: &Proxy) -> Option<BackendLoads> {
+        if self.are_awaited() {
+            return None;
+        }
+        for daemon in self.daemons.iter_mut().filter(|one| !one.has_sent_loads) {
+            daemon.estimate_loads(core);
+        }
+        let node = core.backend_shares();
+        let before: Vec<_> = self.daemons.iter().map(|one| one.loads.clone()).collect();
+        let mut old: Vec<_> = self.daemons.iter_mut().map(|one| &mut one.loads).collect();
+        proxy.set_shares(limits::running_shares(node, &old));
+        let loads = limits::place_old_clients(node, proxy.backend_loads(), &mut old);
+        for (daemon, before) in self.daemons.iter_mut().zip(before) {
+            if daemon.loads == before {
+                continue;
+            }
+            let now = clock::now();
+            let shares = Vec::from_iter(limits::old_shares(&daemon.loads));
+            match daemon.link.send_with(&Message::Shares(now), &shares) {
+                Ok(()) => daemon.placed_at = now,
+                Err(_) => daemon.loads = before,
+            }
+        }
+        Some(loads)
     }
 
     /// The open connections of all old daemons. A daemon that still runs counts as at least one.
@@ -192,7 +278,9 @@ impl Replaced {
         let since = clock::now();
         let mut plan = Plan::new(&self.services);
         let mut needed_at_first = Some((background, self.guard.take()));
+        let mut shares_of = Time::ZERO;
         loop {
+            self.report_loads(shares_of, proxy);
             // Counted before the report, so that the last report has all bytes.
             let is_idle = proxy.counters().proxied() == 0;
             self.report_traffic(&plan, proxy.counters());
@@ -215,6 +303,12 @@ impl Replaced {
                 Ok((Message::List(service), Some(socket))) => {
                     write_list(proxy.list_connections(service), socket.into());
                 }
+                Ok((Message::Shares(at), Some(file))) => {
+                    if let Ok(shares) = from_memory_file::<Vec<_>>(file.into()) {
+                        proxy.set_shares(shares.into_iter().collect());
+                    }
+                    shares_of = at;
+                }
                 Ok((Message::Pools, Some(file))) => {
                     if let Ok(running) = from_memory_file(file.into()) {
                         self.follow_pools(&running, &mut plan, proxy);
@@ -224,6 +318,16 @@ impl Replaced {
                 Ok(_) | Err(_) => {}
             }
         }
+    }
+
+    /// Gives up the places that no waiting client needs, and reports the others.
+    fn report_loads(&self, shares_of: Time, proxy: &Proxy) {
+        let mut shares = proxy.shares();
+        limits::release_places(&mut shares, &proxy.backend_loads());
+        proxy.set_shares(shares.clone());
+        let loads = Vec::from_iter(limits::old_loads(&shares, &proxy.backend_loads()));
+        // After a failed send the running daemon keeps the last report, which has more places.
+        let _ = self.link.send_with(&Message::Loads { shares_of }, &loads);
     }
 
     fn report_traffic(&mut self, plan: &Plan, counters: Counters) {

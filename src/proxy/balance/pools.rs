@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::{cycle, hash};
 use crate::counters::streak::Streaks;
-use crate::limits::load::{BackendPermit, Load};
+use crate::limits::load::{BackendPermit, TargetLoad};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;
 use chinthe_core::{Balance, EndpointId, EndpointState, Pool, PoolTarget, Time};
@@ -57,7 +57,7 @@ pub(crate) struct PoolTable {
 pub(crate) struct BalancedPool {
     pool: Pool,
     /// The pool's `targets`, and then its `fallback`.
-    targets: Vec<(PoolTarget, Arc<Load>)>,
+    targets: Vec<(PoolTarget, Arc<TargetLoad>)>,
     /// Indexes into `targets`, in the order in which connections use them.
     cycle: Vec<usize>,
     /// Where the next search for a target begins: behind the result of the last one. A search that
@@ -101,6 +101,16 @@ pub(crate) enum Demand {
     Only(Option<EndpointId>),
     /// Any target except these, which have failed for the client.
     Except(Vec<EndpointId>),
+}
+
+impl Demand {
+    /// Whether a client with this demand can use the endpoint.
+    pub(crate) fn accepts(&self, endpoint: EndpointId) -> bool {
+        match self {
+            Self::Only(own) => *own == Some(endpoint),
+            Self::Except(tried) => !tried.contains(&endpoint),
+        }
+    }
 }
 
 impl PoolTable {
@@ -184,17 +194,39 @@ impl PoolTable {
             .is_some_and(|service| service.pool.balance.needs_client_address())
     }
 
-    /// Whether the service has targets, and each has reached its limit of connections.
+    /// Whether the service has targets, and this proxy has used up its share of each.
     pub(crate) fn are_all_full(&self, service: ServiceIndex) -> bool {
         let Some(service) = self.services.get(service.position()) else {
             return false;
         };
-        !service.targets.is_empty() && service.full_endpoints().count() == service.targets.len()
+        let mut targets = service.targets.iter();
+        !service.targets.is_empty()
+            && targets.all(|(target, load)| load.is_full(target, load.open()))
     }
 
-    /// The targets of all services that have reached their limit of connections.
+    /// The targets of all services that have reached their limit in the cluster.
     pub(crate) fn full_endpoints(&self) -> impl Iterator<Item = EndpointId> {
-        self.services.iter().flat_map(BalancedPool::full_endpoints)
+        let targets = self.services.iter().flat_map(|service| &service.targets);
+        let full = targets.filter(|(target, load)| load.is_full_in_cluster(target));
+        full.map(|(target, _)| target.endpoint())
+    }
+
+    /// The targets of a service that have a limit.
+    pub(crate) fn limited_endpoints(
+        &self,
+        service: ServiceIndex,
+    ) -> impl Iterator<Item = EndpointId> {
+        let service = self.services.get(service.position());
+        let targets = service.into_iter().flat_map(|service| &service.targets);
+        let limited =
+            targets.filter(|(target, _)| target.max_connections.is_some() && !target.is_unchecked);
+        limited.map(|(target, _)| target.endpoint())
+    }
+
+    /// Whether this proxy has more connections to any target than its share.
+    pub(crate) fn exceeds_a_share(&self) -> bool {
+        let mut targets = self.services.iter().flat_map(|service| &service.targets);
+        self.has_limits && targets.any(|(target, load)| load.exceeds_share(target))
     }
 
     /// Whether this table may close other connections than `before`.
@@ -223,7 +255,7 @@ impl PoolTable {
             && let Some(turn) = client.turn.checked_rem(service.cycle.len())
         {
             let (target, load) = &service.targets[service.cycle[turn]];
-            load.add_one();
+            load.connections.add_one();
             return Some((*target, BackendPermit(Some(Arc::clone(load)))));
         }
         loop {
@@ -241,8 +273,8 @@ impl PoolTable {
             let matters =
                 target.max_connections.is_some() || service.pool.balance.compares_connections();
             if !matters {
-                load.add_one();
-            } else if !load.add_one_to(open) {
+                load.connections.add_one();
+            } else if !load.add_one_to(target, open) {
                 continue;
             }
             if let Some(cursor) = cursor
@@ -283,9 +315,15 @@ impl PoolTable {
             Demand::Except(tried) => self.take(service, Criteria::new(turn, None), tried),
             Demand::Only(own) => {
                 let (target, load) = self.target(service, (*own)?)?;
-                let limit = target.max_connections.unwrap_or(usize::MAX);
-                let has_place = !target.is_unchecked && load.add_one_below(limit);
-                has_place.then(|| (*target, BackendPermit(Some(Arc::clone(load)))))
+                loop {
+                    let open = load.open();
+                    if target.is_unchecked || load.is_full(target, open) {
+                        return None;
+                    }
+                    if load.add_one_to(target, open) {
+                        return Some((*target, BackendPermit(Some(Arc::clone(load)))));
+                    }
+                }
             }
         }
     }
@@ -305,7 +343,7 @@ impl PoolTable {
         &self,
         service: ServiceIndex,
         endpoint: EndpointId,
-    ) -> Option<&(PoolTarget, Arc<Load>)> {
+    ) -> Option<&(PoolTarget, Arc<TargetLoad>)> {
         let mut targets = self.services.get(service.position())?.targets.iter();
         targets.find(|(target, _)| target.endpoint() == endpoint)
     }
@@ -350,7 +388,7 @@ impl BalancedPool {
         self.cycle.is_empty() && self.pool.fallback.is_empty() && !self.pool.has_unchecked
     }
 
-    pub(crate) fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<Load>) -> Self {
+    pub(crate) fn new(pool: Pool, mut load_of: impl FnMut(&PoolTarget) -> Arc<TargetLoad>) -> Self {
         let targets = pool.targets.iter().chain(&pool.fallback);
         Self {
             targets: targets.map(|target| (*target, load_of(target))).collect(),
@@ -359,12 +397,6 @@ impl BalancedPool {
             unserved_since: None,
             pool,
         }
-    }
-
-    fn full_endpoints(&self) -> impl Iterator<Item = EndpointId> {
-        let targets = self.targets.iter();
-        let full = targets.filter(|(target, load)| target.is_full(load.open()));
-        full.map(|(target, _)| target.endpoint())
     }
 
     /// The best target that is not in `tried` and has not reached its limit.
@@ -376,7 +408,7 @@ impl BalancedPool {
         let usable = |index: usize| {
             let (target, load) = &self.targets[index];
             let open = load.open();
-            let is_full = target.is_full(open);
+            let is_full = load.is_full(target, open);
             let is_skipped = target.is_unchecked && !client.waits_for_check;
             (!is_full && !is_skipped && !is_tried(target, tried)).then_some(Choice {
                 index,
@@ -424,7 +456,14 @@ impl BalancedPool {
                 search_order(main)
                     .filter(weighted)
                     .filter_map(|index| found_at(index, index))
+                    .map(|choice| {
+                        (
+                            choice,
+                            choice.open + self.targets[choice.index].1.draining(),
+                        )
+                    })
                     .min_by(|a, b| self.compare_connections(*a, *b))
+                    .map(|(choice, _)| choice)
             }
             (Balance::Random, _) => {
                 // The power of two choices: of two random backends, the one with fewer connections.
@@ -432,7 +471,7 @@ impl BalancedPool {
                     .map(|which| in_turn(hash::mix((2 * client.turn + which) as u64) as usize));
                 two.into_iter()
                     .flatten()
-                    .min_by(|a, b| self.compare_connections(*a, *b))
+                    .min_by(|a, b| self.compare_connections((*a, a.open), (*b, b.open)))
             }
             (Balance::Source, Some(address)) => {
                 let own = self.own_target(address, client, tried)?;
@@ -452,7 +491,7 @@ impl BalancedPool {
             let (target, load) = &self.targets[*index];
             !is_tried(target, tried)
                 && (client.waits_for_check || !target.is_unchecked)
-                && (client.waits_for_place || !target.is_full(load.open()))
+                && (client.waits_for_place || !load.is_full(target, load.open()))
         };
         let main = self.pool.targets.len();
         let weighted = (0..main).filter(|index| self.targets[*index].0.weight > 0);
@@ -465,9 +504,10 @@ impl BalancedPool {
 
     /// Compares the connections of two targets, relative to their weights, as they would be with
     /// another one. Idle targets are equal, or the heaviest would get all clients of a quiet service.
-    fn compare_connections(&self, a: Choice, b: Choice) -> Ordering {
-        let weight = |choice: Choice| usize::from(self.targets[choice.index].0.weight);
-        let load = |choice: Choice| choice.open + usize::from(choice.open > 0);
+    fn compare_connections(&self, a: (Choice, usize), b: (Choice, usize)) -> Ordering {
+        let weight =
+            |(choice, _): (Choice, usize)| usize::from(self.targets[choice.index].0.weight);
+        let load = |(_, open): (Choice, usize)| open + usize::from(open > 0);
         (load(a) * weight(b)).cmp(&(load(b) * weight(a)))
     }
 }

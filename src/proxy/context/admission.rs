@@ -173,6 +173,11 @@ impl WorkerContext {
         }
     }
 
+    /// Counts a new UDP client that has found all backends full, so that this node asks for more places.
+    pub(crate) fn count_unplaced(&self, service: ServiceIndex) {
+        self.service(service).unplaced.fetch_add(1, Relaxed);
+    }
+
     pub(crate) fn backend_queue(&self, service: ServiceIndex) -> &Queue<Demand> {
         &self.service(service).backend_queue
     }

@@ -5,16 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
 use crate::counters::streak::SharedStreak;
 use crate::counters::worker::WorkerCounters;
-use crate::limits::load::Load;
+use crate::limits::load::{Load, TargetLoad};
 use crate::limits::queue::Queue;
 use crate::limits::sources::SourceCounts;
 use crate::model::clock::now;
 use crate::model::plan::{Plan, ServiceIndex, ServicePlan};
-use chinthe_core::{EndpointId, PoolTarget, Pools, ServiceId, Time};
+use chinthe_core::{BackendLoads, BackendShares, EndpointId, PoolTarget, Pools, ServiceId, Time};
+
+/// UDP clients that have found all backends full count as waiting until none has done so for this time.
+const UDP_DEMAND_TIME: Duration = Duration::from_secs(1);
 
 /// The services of the plan, and removed ones whose entries no new service has needed yet.
 ///
@@ -26,6 +30,8 @@ pub(crate) struct ServiceTable {
     entries: Vec<Entry>,
     /// Each address of a backend, also removed ones that have open connections.
     endpoints: BTreeMap<EndpointId, SharedEndpoint>,
+    /// `None` until the proxy gets its first shares.
+    pub(crate) shares: Option<BackendShares>,
     /// The pools that the workers got last.
     pub(crate) pools: Arc<PoolTable>,
     /// One entry per worker.
@@ -41,6 +47,8 @@ struct Entry {
     cursor: Arc<AtomicUsize>,
     /// Since when the service has had neither a usable nor an unchecked backend.
     unserved_since: Option<Time>,
+    /// The last value of [`SharedService::unplaced`], and since when it is unchanged.
+    unplaced: (usize, Time),
     /// Each [`WorkerPlan`] in which the service accepts clients has a clone.
     accepting: Arc<()>,
 }
@@ -53,8 +61,21 @@ impl Entry {
             sources: Arc::default(),
             cursor: Arc::default(),
             unserved_since: None,
+            unplaced: (0, Time::ZERO),
             accepting: Arc::default(),
         }
+    }
+
+    /// How many UDP clients have lately found all backends full.
+    fn count_unplaced(&mut self, now: Time) -> usize {
+        let count = self.shared.unplaced.load(Relaxed);
+        if count != self.unplaced.0 {
+            self.unplaced = (count, now);
+        } else if now.since(self.unplaced.1) > UDP_DEMAND_TIME {
+            self.shared.unplaced.fetch_sub(count, Relaxed);
+            self.unplaced.0 = 0;
+        }
+        self.unplaced.0
     }
 
     /// Whether the service has no connection, and no worker can accept one for it any more.
@@ -85,12 +106,14 @@ pub(crate) struct SharedService {
     pub(crate) unaccepted: Load,
     /// The accepted clients that wait for a place at a backend.
     pub(crate) backend_queue: Queue<Demand>,
+    /// The new UDP clients that have lately found all backends full. They can't wait in the queue.
+    pub(crate) unplaced: AtomicUsize,
 }
 
 /// What all workers share of one address of a backend.
 #[derive(Debug, Default)]
 struct SharedEndpoint {
-    load: Arc<Load>,
+    load: Arc<TargetLoad>,
     streak: Arc<SharedStreak>,
 }
 
@@ -188,9 +211,60 @@ impl ServiceTable {
         Arc::clone(&self.pools)
     }
 
-    fn load(&mut self, target: &PoolTarget) -> Arc<Load> {
-        let shared = self.endpoints.entry(target.endpoint()).or_default();
+    fn load(&mut self, target: &PoolTarget) -> Arc<TargetLoad> {
+        let endpoint = target.endpoint();
+        let shared = self.endpoints.entry(endpoint).or_default();
+        if let Some(shares) = &self.shares {
+            shared
+                .load
+                .set_share(shares.get(&endpoint).copied().unwrap_or_default());
+        }
         Arc::clone(&shared.load)
+    }
+
+    /// Applies new shares at once. Returns whether the workers have something to do: a client waits
+    /// and a share has grown, or a share is exceeded.
+    pub(crate) fn set_shares(&mut self, shares: BackendShares) -> bool {
+        let mut has_grown = false;
+        for (endpoint, shared) in &self.endpoints {
+            let share = shares.get(endpoint).copied().unwrap_or_default();
+            has_grown |= shared.load.set_share(share);
+        }
+        self.shares = Some(shares);
+        let has_queue = |entry: &Entry| !entry.shared.backend_queue.is_empty();
+        has_grown && self.entries.iter().any(has_queue) || self.pools.exceeds_a_share()
+    }
+
+    /// The open and waiting clients of each address that has any.
+    pub(crate) fn backend_loads(&mut self) -> BackendLoads {
+        let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let mut loads = BackendLoads::new();
+        let now = now();
+        // The queues come first, so that a client who leaves one meanwhile is not missed.
+        for (position, entry) in self.entries.iter_mut().enumerate() {
+            let mut add = |demand: &Demand, clients: usize| {
+                let limited = self.pools.limited_endpoints(ServiceIndex::at(position));
+                for endpoint in limited.filter(|endpoint| clients > 0 && demand.accepts(*endpoint))
+                {
+                    let load = loads.entry(endpoint).or_default();
+                    load.waiting = load.waiting.saturating_add(number(clients));
+                }
+            };
+            let unplaced = entry.count_unplaced(now);
+            if unplaced > 0 {
+                add(&Demand::Except(Vec::new()), unplaced);
+            }
+            if !entry.shared.backend_queue.is_empty() {
+                entry.shared.backend_queue.count(add);
+            }
+        }
+        for (endpoint, shared) in &self.endpoints {
+            let open = shared.load.open();
+            if open > 0 {
+                loads.entry(*endpoint).or_default().open = number(open);
+            }
+        }
+        loads
     }
 
     pub(crate) fn streaks(&self) -> impl Iterator<Item = (EndpointId, &Arc<SharedStreak>)> {
@@ -203,6 +277,11 @@ impl ServiceTable {
     fn remove_unused_endpoints(&mut self) {
         self.endpoints
             .retain(|_, shared| Arc::strong_count(&shared.load) > 1);
+    }
+
+    #[cfg(test)]
+    pub(crate) fn shared_services(&self) -> impl Iterator<Item = &SharedService> {
+        self.entries.iter().map(|entry| &*entry.shared)
     }
 
     /// Ids of all services, ordered by [`ServiceIndex`].

@@ -26,7 +26,7 @@ pub struct Counters {
     pub backends: BTreeMap<BackendId, BackendCounters>,
     /// The addresses of backends that have not replied to their last clients.
     pub streaks: BTreeMap<EndpointId, Streak>,
-    /// The addresses of backends that have reached their limit: the agent's, or else the configured one.
+    /// The addresses of backends that have reached their limit in the cluster: the agent's, or else the configured one.
     pub full_endpoints: BTreeSet<EndpointId>,
     /// Number of workers.
     pub workers: u64,

@@ -12,7 +12,7 @@ use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
     FIRST_BYTE_BOUNDS, Histogram, ServiceCounters, ServiceLoad,
 };
-use crate::limits::load::Load;
+use crate::limits::load::TargetLoad;
 use crate::model::ending::Ending;
 use crate::model::plan::{ServiceIndex, ServicePlan};
 use crate::model::report::{ConnectFailure, Rejection};
@@ -66,7 +66,7 @@ pub(crate) struct TargetCounters {
     pub(crate) endpoint: EndpointId,
     pub(crate) backend: Arc<WorkerBackendCounters>,
     /// The open connections over all workers.
-    pub(crate) load: Arc<Load>,
+    pub(crate) load: Arc<TargetLoad>,
     pub(crate) streak: Arc<SharedStreak>,
 }
 

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
-/// A number of connections over all workers, such as those to one address of a backend.
+use chinthe_core::{BackendShare, PoolTarget};
+
+/// A number of connections over all workers, such as those of one service.
 #[derive(Debug, Default)]
 pub(crate) struct Load(AtomicUsize);
 
@@ -36,9 +38,79 @@ impl Load {
     }
 }
 
+/// The connections to one address of a backend, and this proxy's [`BackendShare`] of it.
+#[derive(Debug)]
+pub(crate) struct TargetLoad {
+    pub(crate) connections: Load,
+    places: AtomicUsize,
+    elsewhere: AtomicUsize,
+    draining: AtomicUsize,
+}
+
+/// A proxy that gets no shares has each limit to itself.
+impl Default for TargetLoad {
+    fn default() -> Self {
+        Self {
+            connections: Load::default(),
+            places: usize::MAX.into(),
+            elsewhere: 0.into(),
+            draining: 0.into(),
+        }
+    }
+}
+
+impl TargetLoad {
+    pub(crate) fn open(&self) -> usize {
+        self.connections.open()
+    }
+
+    /// Returns whether the share has grown.
+    pub(crate) fn set_share(&self, share: BackendShare) -> bool {
+        self.elsewhere.store(share.elsewhere as usize, Relaxed);
+        self.draining.store(share.draining as usize, Relaxed);
+        self.places.swap(share.places as usize, SeqCst) < share.places as usize
+    }
+
+    /// See [`BackendShare::draining`].
+    pub(crate) fn draining(&self) -> usize {
+        self.draining.load(Relaxed)
+    }
+
+    /// Whether this proxy may open no further connection to the target while it has `open` ones.
+    pub(crate) fn is_full(&self, target: &PoolTarget, open: usize) -> bool {
+        let limit = target.max_connections;
+        limit.is_some_and(|limit| open >= limit.min(self.places.load(SeqCst)))
+    }
+
+    /// Whether this proxy has more connections to the target than its share.
+    pub(crate) fn exceeds_share(&self, target: &PoolTarget) -> bool {
+        target.max_connections.is_some() && self.open() > self.places.load(SeqCst)
+    }
+
+    /// Whether all proxies together have reached the target's limit.
+    pub(crate) fn is_full_in_cluster(&self, target: &PoolTarget) -> bool {
+        let open = self.open().saturating_add(self.elsewhere.load(Relaxed));
+        target.max_connections.is_some_and(|limit| open >= limit)
+    }
+
+    /// Counts one more connection. False if another worker has changed the number from `open`, or
+    /// if the target is full.
+    pub(crate) fn add_one_to(&self, target: &PoolTarget, open: usize) -> bool {
+        if !self.connections.add_one_to(open) {
+            return false;
+        }
+        // The share is read last. So the count that follows a smaller share misses no connection.
+        let is_full = self.is_full(target, open);
+        if is_full {
+            self.connections.remove_one();
+        }
+        !is_full
+    }
+}
+
 /// Counts a connection towards the limit of its target until it is dropped.
 #[derive(Debug)]
-pub(crate) struct BackendPermit(pub(crate) Option<Arc<Load>>);
+pub(crate) struct BackendPermit(pub(crate) Option<Arc<TargetLoad>>);
 
 impl BackendPermit {
     /// The open connections of the target, this one included.
@@ -47,7 +119,7 @@ impl BackendPermit {
     }
 
     /// Leaves the connection counted. [`Load::remove_one`] has to follow.
-    pub(crate) fn keep(mut self) -> Arc<Load> {
+    pub(crate) fn keep(mut self) -> Arc<TargetLoad> {
         self.0.take().unwrap_or_default()
     }
 }
@@ -55,7 +127,7 @@ impl BackendPermit {
 impl Drop for BackendPermit {
     fn drop(&mut self) {
         if let Some(load) = &self.0 {
-            load.remove_one();
+            load.connections.remove_one();
         }
     }
 }

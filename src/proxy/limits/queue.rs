@@ -34,6 +34,13 @@ impl<D: Ord> Queue<D> {
         self.length.open() == 0
     }
 
+    /// Calls `visit` with each demand and its number of tickets.
+    pub(crate) fn count(&self, mut visit: impl FnMut(&D, usize)) {
+        for (demand, group) in self.lock().iter() {
+            visit(demand, group.len());
+        }
+    }
+
     pub(crate) fn join(&self, ticket: Ticket, demand: D) {
         let mut tickets = self.lock();
         if tickets.entry(demand).or_default().insert(ticket) {

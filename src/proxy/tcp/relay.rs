@@ -240,7 +240,7 @@ impl Relay {
 
     fn release_backend(&self) {
         self.counters.backend.active.subtract_one();
-        self.counters.load.remove_one();
+        self.counters.load.connections.remove_one();
     }
 
     /// Closes both sides. A reset is passed on, and a stream that is cut ends with one. Returns the

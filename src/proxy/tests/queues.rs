@@ -1,7 +1,7 @@
 //! Limits and their queues with many workers.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use super::harness::{
@@ -10,6 +10,7 @@ use super::harness::{
 };
 use crate::{ConnectionLimit, Pool, PoolTarget};
 use chinthe_config::{self as config, Timeouts};
+use chinthe_core::{BackendLoad, BackendShare};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Limit {
@@ -134,6 +135,181 @@ fn clients_that_wait_at_a_limit_are_served_in_the_order_of_their_arrival() {
             assert!(connections.try_recv().is_err(), "{limit:?} is exceeded");
         }
     }
+}
+
+#[test]
+fn a_queue_keeps_its_order_while_new_clients_keep_arriving() {
+    for limit in LIMITS {
+        let (backend, connections) = Backend::manual();
+        let service = start(limit, 1, &backend);
+        let arrive = |number| {
+            let mut client = service.connect();
+            client.write_all(&[number]).unwrap();
+            client
+        };
+        // Unlike new pools, this wakes the workers without making them serve their queues.
+        let await_workers = || service.apply(|proxy| drop(proxy.count_connections(&[])));
+        let mut clients = std::collections::VecDeque::new();
+        for number in 0..3 {
+            clients.push_back(arrive(number));
+            await_workers();
+        }
+        for expected in 0..200 {
+            let mut number = [0];
+            let mut connection = connections.recv_timeout(LONG).unwrap();
+            connection.read_exact(&mut number).unwrap();
+            assert_eq!(number, [expected], "{limit:?}");
+            // The next client arrives while the place becomes free.
+            reset(connection);
+            clients.push_back(arrive(expected + 3));
+            clients.pop_front();
+            await_workers();
+        }
+    }
+}
+
+/// Sets the share of the first backend.
+fn set_places(service: &Service, pool: &Pool, places: u32) {
+    let share = BackendShare {
+        places,
+        ..BackendShare::default()
+    };
+    let shares = [(pool.targets[0].endpoint(), share)];
+    service.proxy.set_shares(shares.into());
+}
+
+/// The open and the waiting clients of all backends.
+fn clients(service: &Service) -> (u32, u32) {
+    let add = |sum: (u32, u32), load: BackendLoad| (sum.0 + load.open, sum.1 + load.waiting);
+    service
+        .proxy
+        .backend_loads()
+        .into_values()
+        .fold((0, 0), add)
+}
+
+#[test]
+fn a_share_admits_its_number_of_clients_and_a_larger_one_admits_those_that_wait() {
+    let echo = Backend::echo();
+    let service = start(Limit::Backend, 3, &echo);
+    let pool = pool(&echo, Some(3));
+    set_places(&service, &pool, 0);
+    let _clients = [(); 5].map(|()| service.connect());
+    wait_until(|| clients(&service) == (0, 5));
+    for (places, expected) in [(2, (2, 3)), (1, (2, 3)), (9, (3, 2))] {
+        set_places(&service, &pool, places);
+        wait_until(|| clients(&service) == expected);
+    }
+}
+
+#[test]
+fn a_new_client_takes_no_free_place_from_the_queue() {
+    let (backend, connections) = Backend::manual();
+    let service = start(Limit::Backend, 9, &backend);
+    let pool = pool(&backend, Some(9));
+    set_places(&service, &pool, 0);
+    let mut first = service.connect();
+    first.write_all(&[1]).unwrap();
+    wait_until(|| clients(&service) == (0, 1));
+    // The moment between a place becoming free and its worker serving the queue.
+    let share = BackendShare {
+        places: 1,
+        ..BackendShare::default()
+    };
+    let shares = [(pool.targets[0].endpoint(), share)];
+    service.proxy.service_table().set_shares(shares.into());
+    let mut second = service.connect();
+    second.write_all(&[2]).unwrap();
+    let mut number = [0];
+    let mut connection = connections.recv_timeout(LONG).unwrap();
+    connection.read_exact(&mut number).unwrap();
+    assert_eq!(number, [1]);
+}
+
+#[test]
+fn the_counter_of_each_limit_returns_to_zero_however_tcp_clients_end() {
+    for limit in LIMITS {
+        let echo = Backend::echo();
+        let (refusing, _socket) = refusing();
+        let service = start(limit, 2, &echo);
+        let mut pool = pool(&echo, (limit == Limit::Backend).then_some(2));
+        pool.targets.push(PoolTarget {
+            address: refusing,
+            ..pool.targets[0]
+        });
+        service.set_pool(&pool);
+        let ends: [&dyn Fn(TcpStream); 3] = [&drop, &reset, &|mut client| {
+            service.proxy.cut_connections(SERVICE);
+            let _ = client.read(&mut [0]);
+        }];
+        for end in ends {
+            let mut served = [(); 2].map(|()| service.connect());
+            served.iter_mut().for_each(exchange_byte);
+            reset(service.connect());
+            served.into_iter().for_each(end);
+            wait_until(|| service.proxy.count_places() == [0; 4] && clients(&service) == (0, 0));
+        }
+    }
+}
+
+/// A UDP service with a limit of three sessions, and the socket of its backend.
+fn start_udp(limit: Limit) -> (Service, Pool, UdpSocket) {
+    let backend = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    backend.set_read_timeout(Some(LONG)).unwrap();
+    let addresses = [(backend.local_addr().unwrap(), 1)];
+    let setup = Setup {
+        is_udp: true,
+        settings: config::Proxy {
+            // Sessions may use half of it.
+            max_connections: (limit == Limit::Node).then_some(6),
+            ..settings()
+        },
+        service_max_connections: (limit == Limit::Service).then_some(3),
+        ..Setup::default()
+    };
+    let service = setup.start(&addresses);
+    let mut pool = Pool {
+        targets: targets(&addresses),
+        ..Pool::default()
+    };
+    pool.targets[0].max_connections = (limit == Limit::Backend).then_some(3);
+    service.set_pool(&pool);
+    (service, pool, backend)
+}
+
+/// A new client that has got an answer.
+fn query(service: &Service, backend: &UdpSocket) -> UdpSocket {
+    let client = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    client.set_read_timeout(Some(LONG)).unwrap();
+    client.send_to(b"?", service.address).unwrap();
+    let (_, proxy) = backend.recv_from(&mut [0]).unwrap();
+    backend.send_to(b"!", proxy).unwrap();
+    client.recv(&mut [0]).unwrap();
+    client
+}
+
+#[test]
+fn the_counter_of_each_limit_returns_to_zero_after_udp_sessions_are_evicted_and_cut() {
+    for limit in LIMITS {
+        let (service, _, backend) = start_udp(limit);
+        let _clients = [(); 8].map(|()| query(&service, &backend));
+        assert_eq!(service.proxy.count_places(), [3, 3, 3, 0], "{limit:?}");
+        assert_eq!(clients(&service).0, 3);
+        service.proxy.cut_connections(SERVICE);
+        wait_until(|| service.proxy.count_places() == [0; 4] && clients(&service) == (0, 0));
+    }
+}
+
+#[test]
+fn idle_udp_sessions_leave_a_smaller_share_and_a_dropped_client_counts_as_waiting() {
+    let (service, pool, backend) = start_udp(Limit::Backend);
+    let idle = [(); 3].map(|()| query(&service, &backend));
+    for places in [1, 0] {
+        set_places(&service, &pool, places);
+        wait_until(|| clients(&service) == (places, 0));
+    }
+    idle[0].send_to(b"?", service.address).unwrap();
+    wait_until(|| clients(&service) == (0, 1));
 }
 
 #[test]

@@ -292,6 +292,15 @@ impl Session {
         now.since(self.last_activity) < ANSWER_TIME
     }
 
+    /// Whether this proxy has more sessions at the session's backend than its share.
+    pub(crate) fn exceeds_share(&self) -> bool {
+        let BackendSide { target, permit, .. } = &self.backend;
+        permit
+            .0
+            .as_ref()
+            .is_some_and(|load| load.exceeds_share(target))
+    }
+
     /// Why the session can't stay at its backend. `None` if it can.
     pub(crate) fn reason_to_leave(&self, context: &WorkerContext) -> Option<CloseReason> {
         context

@@ -229,7 +229,9 @@ impl Sessions {
         context: &WorkerContext,
     ) -> Result<Session, Rejection> {
         if context.pools.are_all_full(service) {
-            self.evict(service, context);
+            context.count_unplaced(service);
+            // One eviction is not enough after a share has shrunk.
+            while self.evict(service, context) && context.pools.are_all_full(service) {}
         }
         let open = || {
             Session::open(
@@ -398,6 +400,28 @@ impl Sessions {
             }
         }
         self.retry_at = self.retry_at.and(Some(context.now));
+    }
+
+    /// Ends the sessions beyond this proxy's shares, the longest idle first. Otherwise idle sessions
+    /// would keep their places from another node until their timeout.
+    pub(crate) fn follow_shares(&mut self, context: &WorkerContext) {
+        let may_end = |session: &Session| {
+            let awaits_answer =
+                session.lacks_answer() && context.now < session.last_activity + LEAVE_TIME;
+            session.exceeds_share() && !awaits_answer
+        };
+        let mut ending = Vec::new();
+        for (slot, session) in self.slots.iter().enumerate() {
+            if let Some(session) = session.as_ref().filter(|session| may_end(session)) {
+                ending.push((session.last_activity, slot));
+            }
+        }
+        ending.sort_unstable();
+        for (_, slot) in ending {
+            if self.slots[slot].as_ref().is_some_and(may_end) {
+                self.end(slot, CloseReason::Evicted, context);
+            }
+        }
     }
 
     /// A new daemon gets the clients' datagrams from now on. The sessions stay only for the

@@ -17,6 +17,7 @@ use chinthe_core::Time;
 pub(crate) struct WorkerInbox {
     pub(crate) plan: Option<WorkerPlan>,
     pub(crate) pools: Option<Arc<PoolTable>>,
+    pub(crate) has_other_shares: bool,
     pub(crate) opened: Vec<(ServiceIndex, Socket)>,
     pub(crate) closed: Vec<(ServiceIndex, SocketAddr)>,
     pub(crate) close_all_listeners: bool,

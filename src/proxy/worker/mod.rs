@@ -224,6 +224,7 @@ impl Worker {
         };
         self.stop_at = inbox.stop_at;
         let pools = inbox.pools.take();
+        let has_other_shares = std::mem::take(&mut inbox.has_other_shares);
         let plan = inbox.plan.take();
         let opened = std::mem::take(&mut inbox.opened);
         let closed = std::mem::take(&mut inbox.closed);
@@ -266,6 +267,12 @@ impl Worker {
                 }
                 // Shorter timeouts may already have expired.
                 self.apply(slot, Outcome::Wait);
+            }
+        }
+        if has_other_shares {
+            self.context.serve_backend_queues();
+            if let Some(sessions) = &mut self.sessions {
+                sessions.follow_shares(&self.context);
             }
         }
         for (service, addresses) in abandoned {

@@ -520,6 +520,14 @@ pub struct Backend {
     /// version 0.6.0 reports none.
     #[serde(default, skip_serializing_if = "is_default")]
     pub total_elsewhere: u64,
+    /// How many connections all nodes together may have to the backend, summed over its addresses;
+    /// absent without a limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections_limit: Option<u64>,
+    /// The connections of all nodes that count against `connections_limit`. This number is a
+    /// fraction of a second old.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connections_limit_used: Option<u64>,
     /// Whether the backend gets new connections.
     #[serde(default, skip_serializing_if = "is_default")]
     pub usable: bool,
@@ -566,6 +574,14 @@ impl Backend {
     pub fn cluster_total(&self) -> u64 {
         let own = self.connections_total.unwrap_or(0);
         own.saturating_add(self.total_elsewhere)
+    }
+
+    /// The open connections from all nodes, and the limit if there is one: `7` or `7 of 30`.
+    pub(crate) fn connections_text(&self) -> String {
+        match self.connections_limit_used.zip(self.connections_limit) {
+            Some((used, limit)) => format!("{used} of {limit}"),
+            None => self.cluster_connections().to_string(),
+        }
     }
 
     /// The backend's address, with a note if its name can't be looked up.

@@ -269,7 +269,7 @@ fn services(status: &Status) -> Table {
                 backend.agreed.as_str().to_owned(),
                 backend.admin.as_str().to_owned(),
                 backend.weight.to_string(),
-                backend.cluster_connections().to_string(),
+                backend.connections_text(),
                 backend.cluster_total().to_string(),
                 or_dash(&views.join(", ")),
             ]);

@@ -589,6 +589,15 @@ fn add_backend(families: &mut Families<'_>, service: &Service, backend: &Backend
         ],
     );
 
+    if let Some((limit, used)) = backend
+        .connections_limit
+        .zip(backend.connections_limit_used)
+    {
+        families.add("chinthe_backend_connections_limit", &name, limit,
+            "Connections that all nodes together may have to the backend. Only for a backend with a limit.");
+        families.add("chinthe_backend_connections_limit_used", &name, used,
+            "Connections of all nodes that count against the backend's limit. Each node reports the cluster's sum.");
+    }
     if !service.is_relayed {
         return;
     }

@@ -4,7 +4,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
@@ -287,6 +287,40 @@ impl Running {
         Self::spawn(contender, address, command, &directory)
     }
 
+    /// Starts a cluster of three nodes without a VIP, so that all serve. Their one backend gets at
+    /// most `places` connections at a time from all of them.
+    pub(crate) fn start_three_with_limit(
+        threads: usize,
+        backend: SocketAddr,
+        places: usize,
+        directory: &Path,
+    ) -> Result<Vec<Self>> {
+        let run = std::process::id() % 250;
+        let hosts = [1, 2, 3].map(|host| format!("n{host} = '127.78.{run}.{host}'"));
+        let nodes = lines(hosts.into_iter());
+        let mut running = Vec::new();
+        for name in ["n1", "n2", "n3"] {
+            let address = free_address()?;
+            let directory = directory.join(name).join(Contender::Chinthe.name());
+            fs::create_dir_all(&directory)?;
+            let text = format!(
+                "[cluster]\nname = 'three'\nseeds = []\nsecret_file = '{}'\n[cluster.nodes]\n{nodes}\
+                 [admin]\nlisten = ''\nsocket = ''\n[proxy]\nworkers = {threads}\n\
+                 [[service]]\nname = 'web'\nlisten = ['{address}']\n\
+                 backend = [{{ name = 'web', address = '{backend}', max_connections = {places} }}]\n",
+                write_secret(&directory)?.display()
+            );
+            let command = run_chinthe(name, &text, &directory)?;
+            running.push(Self::spawn(
+                Contender::Chinthe,
+                address,
+                command,
+                &directory,
+            )?);
+        }
+        Ok(running)
+    }
+
     fn spawn(
         contender: Contender,
         address: SocketAddr,
@@ -502,9 +536,7 @@ fn chinthe(
     backends: &[SocketAddr],
     directory: &Path,
 ) -> Result<Command> {
-    let secret = directory.join("secret");
-    fs::write(&secret, [b's'; 32])?;
-    fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
+    let secret = write_secret(directory)?;
     let servers = lines(backends.iter().enumerate().map(|(i, backend)| {
         format!("[[service.backend]]\nname = \"web{i}\"\naddress = \"{backend}\"")
     }));
@@ -519,12 +551,21 @@ fn chinthe(
          timeout = {{ client = \"5m\", server = \"5m\" }}\n{service_option}\n{servers}",
         secret.display()
     );
+    run_chinthe("bench", &text, directory)
+}
+
+fn write_secret(directory: &Path) -> Result<PathBuf> {
+    let secret = directory.join("secret");
+    fs::write(&secret, [b's'; 32])?;
+    fs::set_permissions(&secret, Permissions::from_mode(0o600))?;
+    Ok(secret)
+}
+
+fn run_chinthe(node: &str, config: &str, directory: &Path) -> Result<Command> {
     let file = directory.join("chinthe.toml");
-    fs::write(&file, text)?;
+    fs::write(&file, config)?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_chinthe"));
-    command
-        .args(["run", "--node", "bench", "--config"])
-        .arg(file);
+    command.args(["run", "--node", node, "--config"]).arg(file);
     Ok(command)
 }
 

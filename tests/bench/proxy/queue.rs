@@ -2,6 +2,9 @@
 //!
 //! 100 clients share 4 places. Each keeps its place for 0.1 s, and then connects again. A queue
 //! that keeps the order and leaves no place empty serves 40 clients per second, and each waits 2.4 s.
+//!
+//! The last row is a cluster of three serving nodes that share these places. Each has a third of the
+//! clients, and a queue of its own.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -22,6 +25,7 @@ const STAY: Duration = Duration::from_millis(100);
 /// Longer than the timeout of the proxies' queues.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONTENDERS: [Contender; 2] = [Contender::Haproxy, Contender::Chinthe];
+const ROWS: [&str; 3] = ["haproxy", "chinthe", "3 nodes"];
 
 /// One connection of a client.
 struct Visit {
@@ -59,13 +63,20 @@ pub(crate) fn main(options: &Options) -> Result<()> {
             Running::start_with_limit(contender, WORKERS, backend, PLACES, directory.path())?;
         let address = proxy.address;
         proxy.wait_until(|| Ok(take_place(address).is_ok()), directory.path())?;
-        running.push(proxy);
+        running.push(vec![proxy]);
     }
-    let mut samples = vec![[Sample::default(); 2]; rounds];
-    for (round, pair) in samples.iter_mut().enumerate() {
-        // Each round starts with the other contender.
-        for index in [round % 2, (round + 1) % 2] {
-            pair[index] = measure(running[index].address, window, stay)?;
+    let mut nodes = Running::start_three_with_limit(WORKERS, backend, PLACES, directory.path())?;
+    for (number, node) in (1..).zip(&mut nodes) {
+        let address = node.address;
+        let directory = directory.path().join(format!("n{number}"));
+        node.wait_until(|| Ok(take_place(address).is_ok()), &directory)?;
+    }
+    running.push(nodes);
+    let mut samples = vec![[Sample::default(); ROWS.len()]; rounds];
+    for (round, row) in samples.iter_mut().enumerate() {
+        // Each round starts with another contender.
+        for index in (round..round + ROWS.len()).map(|index| index % ROWS.len()) {
+            row[index] = measure(&running[index], window, stay)?;
         }
     }
     println!(
@@ -75,22 +86,24 @@ pub(crate) fn main(options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Each round has the samples in the order of [`CONTENDERS`].
-fn print_table(rounds: &[[Sample; 2]]) {
-    let median_of = |figure: &dyn Fn(&[Sample; 2]) -> f64| {
+/// Each round has the samples in the order of [`ROWS`].
+fn print_table(rounds: &[[Sample; 3]]) {
+    let median_of = |figure: &dyn Fn(&[Sample; 3]) -> f64| {
         median(rounds.iter().map(figure).collect()).unwrap_or_default()
     };
     println!("          served  failed  longest wait");
-    for (index, contender) in CONTENDERS.into_iter().enumerate() {
-        let name = contender.name();
+    for (index, name) in ROWS.into_iter().enumerate() {
         let served = median_of(&|round| round[index].served);
         let failed = median_of(&|round| round[index].failed);
         let wait = median_of(&|round| round[index].longest_wait);
         println!("{name:8}{served:8.0}{failed:8.0}{wait:12.2} s");
     }
-    let served = median_of(&|[theirs, ours]| ours.served / theirs.served);
-    let wait = median_of(&|[theirs, ours]| ours.longest_wait / theirs.longest_wait);
-    println!("ratio   {served:8.2}{wait:20.2}");
+    let served = median_of(&|[theirs, ours, _]| ours.served / theirs.served);
+    let wait = median_of(&|[theirs, ours, _]| ours.longest_wait / theirs.longest_wait);
+    println!("ratio   {served:8.2}{wait:20.2}    chinthe to haproxy");
+    let served = median_of(&|[_, one, three]| three.served / one.served);
+    let wait = median_of(&|[_, one, three]| three.longest_wait / one.longest_wait);
+    println!("ratio   {served:8.2}{wait:20.2}    3 nodes to chinthe");
 }
 
 /// Starts an echo server, which ends with this program.
@@ -106,11 +119,12 @@ fn start_backend() -> io::Result<SocketAddr> {
 }
 
 /// Lets all clients connect for the time `window`, and waits until the queue is empty.
-fn measure(proxy: SocketAddr, window: Duration, stay: Duration) -> Result<Sample> {
+fn measure(proxies: &[Running], window: Duration, stay: Duration) -> Result<Sample> {
     let end = Instant::now() + window;
     let visits: Vec<Visit> = thread::scope(|scope| {
-        let start_client = |_| scope.spawn(move || run_client(proxy, end, stay));
-        let clients: Vec<_> = (0..CLIENTS).map(start_client).collect();
+        let start_client = |proxy| scope.spawn(move || run_client(proxy, end, stay));
+        let addresses = proxies.iter().map(|proxy| proxy.address).cycle();
+        let clients: Vec<_> = addresses.take(CLIENTS).map(start_client).collect();
         clients
             .into_iter()
             .flat_map(|client| client.join().expect("no client panics"))

@@ -2,6 +2,7 @@
 
 mod backend_names;
 mod backends;
+mod cluster_limit;
 mod connections;
 mod dns;
 mod health_checks;
@@ -18,6 +19,7 @@ pub(crate) const TESTS: &[&[Test]] = &[
     health_checks::TESTS,
     backend_names::TESTS,
     connections::TESTS,
+    cluster_limit::TESTS,
     sustained::TESTS,
     udp::TESTS,
     dns::TESTS,

@@ -269,3 +269,36 @@ fn the_cluster_is_not_named_after_a_role_or_one_of_several_services() {
         );
     }
 }
+
+#[test]
+fn a_limit_of_a_server_is_left_to_decide_if_the_vips_prefer_different_nodes() {
+    let decisions = |second_priority: u8, limit: &str| {
+        let second = |priority| {
+            format!(
+                "vrrp_instance vi_2 {{\n interface eth1\n virtual_router_id 102\n priority {priority}\n virtual_ipaddress {{ 192.168.56.70 }}\n}}\n"
+            )
+        };
+        let nodes = [
+            HA1.to_owned() + &second(101),
+            HA2.to_owned() + &second(second_priority),
+        ];
+        let haproxy = HAPROXY.replace("192.168.56.11:80", &format!("192.168.56.11:80 {limit}"));
+        let imported = import(
+            &files(&[
+                ("keepalived-ha1.conf", &nodes[0]),
+                ("keepalived-ha2.conf", &nodes[1]),
+            ]),
+            &files(&[("haproxy.cfg", &haproxy)]),
+        );
+        let imported = imported.expect("the files have a VIP");
+        assert_eq!(config(&imported).services.len(), 1);
+        remarks(&imported, Severity::Decide)
+    };
+    assert_eq!(decisions(100, "maxconn 20"), [""; 0]);
+    assert_eq!(decisions(102, ""), [""; 0]);
+    let lines = decisions(102, "maxconn 20");
+    assert!(
+        matches!(&lines[..], [line] if line.contains("`maxconn` now counts for all nodes together")),
+        "{lines:?}"
+    );
+}

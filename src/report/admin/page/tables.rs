@@ -278,7 +278,7 @@ fn backend_table(
                         }
                         td data-label="Admin" { (admin_state(backend.admin)) }
                         td data-label="Weight" { (backend.weight) }
-                        td data-label="Open" { (backend.cluster_connections()) }
+                        td data-label="Open" { (backend.connections_text()) }
                         td data-label="Total" { (backend.cluster_total()) }
                         @for (name, figure) in OWN_COLUMNS.into_iter().zip(own_traffic(backend)) {
                             td.own data-label=(format!("{name} (this node)")) { (figure) }

@@ -359,7 +359,10 @@ impl Plan {
             && random.coin();
         plan.drains_after_repair = random.per_mille(300);
         if setup == Proxy && plan.has(&[Fault::ProgramIsFull]) && is_on_nodes {
-            plan.reached_limit = Some(random.pick(&[Limit::Service, Limit::Node, Limit::Backends]));
+            let limit = random.pick(&[Limit::Service, Limit::Node, Limit::Backends]);
+            // A backend's limit belongs to the cluster, so no single node can reach it alone.
+            let is_possible = limit != Limit::Backends || plan.is_at(&[Place::AllNodes]);
+            plan.reached_limit = Some(if is_possible { limit } else { Limit::Service });
         }
         // The guide adds a witness to an even number of nodes.
         if has_majority && nodes.len().is_multiple_of(2) && random.per_mille(600) {

@@ -8,7 +8,7 @@ use chinthe_report::status::{ProblemText, local_port_name};
 use super::bystander;
 use super::files::{PROGRAM_NAME, VIP_NAME};
 use super::observation::{Level, Observation, Status};
-use super::plan::{FIRST_HOLDER, Fault, Limit, Place, Plan, Setup};
+use super::plan::{FIRST_HOLDER, Fault, Place, Plan, Setup};
 use super::violation::{Violation, Violations};
 use super::wire::{Fate, is_served};
 
@@ -97,13 +97,7 @@ pub(super) fn check_omissions(
     usual_notes: &[ProblemText],
     found: &mut Violations,
 ) {
-    // A standby with full backends matters only if it is the next holder. The properties 5 and 6 test that.
-    let is_one_of_several_spares = plan.reached_limit == Some(Limit::Backends)
-        && plan.is_at(&[Place::Standby])
-        && !plan.is_active_all
-        && plan.nodes.len() > 2;
-    let needs_report =
-        !plan.faulty.is_empty() && !plan.may_go_unreported() && !is_one_of_several_spares;
+    let needs_report = !plan.faulty.is_empty() && !plan.may_go_unreported();
     let alert = seen
         .alerts
         .iter()

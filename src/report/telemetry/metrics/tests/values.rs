@@ -201,6 +201,8 @@ fn change_backend(recording: &mut Recording) {
         backend.connections_active = 62;
         backend.connections_total = Some(63);
         backend.connections_elsewhere = 64;
+        backend.connections_limit = Some(69);
+        backend.connections_limit_used = Some(68);
         let traffic = backend.traffic.get_or_insert_default();
         traffic.bytes = Bytes {
             received: 65,

@@ -1,0 +1,217 @@
+//! This node's share of one address of a backend, and how it changes.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::division::{Party, divide};
+use crate::model::{BackendLoad, BackendShare, LoadReport, MemberId, ServiceId, Time};
+
+/// A share grows only to a number that the node has advertised for this long. That is enough for
+/// two messages of 120 ms, and for the other node's next count between them.
+const NOTICE_TIME: Duration = Duration::from_millis(350);
+/// How long a node keeps its place while a limit that is too low leaves another node without any.
+const TURN_TIME: Duration = Duration::from_millis(500);
+
+/// Another node that counts for an address.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Peer {
+    pub(super) id: MemberId,
+    pub(super) serves: bool,
+    /// The default if the node advertises nothing about the address.
+    pub(super) report: LoadReport,
+}
+
+/// The part that this node has in a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) enum Role {
+    /// The node has just started, and other nodes may run that it hasn't received yet.
+    #[default]
+    Starting,
+    /// The node gets no new clients.
+    Standby,
+    /// The node and at least one other get new clients.
+    OneOfSeveral,
+    /// Only this node gets new clients.
+    Alone,
+}
+
+impl Role {
+    fn serves(self) -> bool {
+        matches!(self, Self::OneOfSeveral | Self::Alone)
+    }
+}
+
+/// The state of one address of a backend that has a limit, or whose service uses `leastconn`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Account {
+    pub(super) service: ServiceId,
+    /// The limit in this node's file, or that of the backend's agent.
+    pub(super) own_limit: Option<u32>,
+    /// The lowest limit of all nodes that use the address.
+    pub(super) limit: Option<u32>,
+    /// This node's clients at the latest count.
+    pub(super) load: BackendLoad,
+    pub(super) share: BackendShare,
+    /// The most connections that this node can have now. The proxy may have used each share that it
+    /// has had since the latest count.
+    ceiling: u32,
+    /// Since when this node has advertised at least each of these reservations. Both parts ascend.
+    notices: Vec<(Time, u32)>,
+    role: Role,
+    /// See [`LoadReport::turn`].
+    turn: u32,
+    /// Since when this node has had a place in its present turn.
+    turn_began_at: Option<Time>,
+}
+
+impl Account {
+    /// Records a count that the proxy has made while it had the present share.
+    pub(super) fn record_load(&mut self, load: BackendLoad) {
+        self.load = load;
+        self.ceiling = load.open.max(self.share.places);
+    }
+
+    /// Records that this node has advertised a reservation, or none with 0.
+    pub(super) fn record_notice(&mut self, reserved: u32, now: Time) {
+        let kept = self.notices.partition_point(|(_, level)| *level < reserved);
+        let since = self.notices.get(kept).map_or(now, |(since, _)| *since);
+        self.notices.truncate(kept);
+        self.notices.push((since, reserved));
+        let due = self.count_due_notices(now);
+        self.notices.drain(..due.saturating_sub(1));
+    }
+
+    fn count_due_notices(&self, now: Time) -> usize {
+        self.notices
+            .partition_point(|(since, _)| *since + NOTICE_TIME <= now)
+    }
+
+    /// The highest number that this node has reserved during the whole last `NOTICE_TIME`.
+    fn noticed(&self, now: Time) -> u32 {
+        let due = &self.notices[..self.count_due_notices(now)];
+        due.last().map_or(0, |(_, level)| *level)
+    }
+
+    /// Calculates the share. Returns what this node has to advertise, if anything.
+    pub(super) fn update(
+        &mut self,
+        me: MemberId,
+        role: Role,
+        peers: &[Peer],
+        now: Time,
+    ) -> Option<LoadReport> {
+        let open = |peer: &Peer| peer.report.load.open;
+        self.share.elsewhere = sum(peers.iter().map(open));
+        self.share.draining = sum(peers.iter().filter(|peer| !peer.serves).map(open));
+        if std::mem::replace(&mut self.role, role).serves() && !role.serves() {
+            // A share that was never advertised belongs to the next holder at once.
+            self.share.places = 0;
+        }
+        let Some(own_limit) = self.own_limit else {
+            self.limit = None;
+            self.share.places = 0;
+            let report = LoadReport {
+                load: self.load,
+                reserved: self.load.open,
+                ..LoadReport::default()
+            };
+            return (!role.serves() && self.load.open > 0).then_some(report);
+        };
+        let limits = peers.iter().map(|peer| peer.report.limit);
+        let limit = limits.filter(|limit| *limit > 0).fold(own_limit, u32::min);
+        self.limit = Some(limit);
+        self.update_turn(me, peers, now);
+        let target = self.target(limit, me, peers);
+        let unreserved = limit.saturating_sub(sum(peers.iter().map(|peer| peer.report.reserved)));
+        let available = match role {
+            Role::Starting => 0,
+            // Each other node gives notice before it takes room, so one node needs none.
+            Role::Alone => unreserved,
+            Role::Standby | Role::OneOfSeveral => unreserved.min(self.noticed(now)),
+        };
+        // The others can have too many connections after a partition, or after the limit was lowered.
+        let room = limit.saturating_sub(self.share.elsewhere);
+        self.share.places = self.share.places.max(available).min(target).min(room);
+        self.ceiling = self.ceiling.max(self.share.places);
+        let reserved = self.ceiling.max(target);
+        let report = LoadReport {
+            limit: own_limit,
+            load: self.load,
+            reserved,
+            is_changing: reserved > self.share.places.max(self.load.open),
+            turn: self.turn,
+        };
+        let is_asked = reserved > 0 && peers.iter().any(|peer| is_active(&peer.report));
+        (is_active(&report) || is_asked).then_some(report)
+    }
+
+    /// The share that this node should have.
+    fn target(&self, limit: u32, me: MemberId, peers: &[Peer]) -> u32 {
+        let serves = self.role.serves();
+        if self.role == Role::Starting || !serves && self.load.waiting == 0 {
+            return 0;
+        }
+        let party = |load, serves| Party { load, serves };
+        let mut parties = vec![(position(self.turn, me), party(self.load, serves))];
+        for Peer { id, serves, report } in peers {
+            parties.push((position(report.turn, *id), party(report.load, *serves)));
+        }
+        parties.sort_unstable_by_key(|(position, _)| *position);
+        let own = parties.partition_point(|(other, _)| *other < position(self.turn, me));
+        let parties: Vec<_> = parties.into_iter().map(|(_, party)| party).collect();
+        divide(limit, &parties)[own]
+    }
+
+    /// Joins the queue of nodes when a client waits, and leaves it with the last client. A node
+    /// that has had its turn goes to the end if a node behind it has no place at all.
+    fn update_turn(&mut self, me: MemberId, peers: &[Peer], now: Time) {
+        if self.share.places == 0 || self.turn == 0 {
+            self.turn_began_at = None;
+        } else {
+            self.turn_began_at.get_or_insert(now);
+        }
+        let starves = |peer: &Peer| {
+            let is_behind = position(peer.report.turn, peer.id) > position(self.turn, me);
+            is_behind && peer.report.load.waiting > 0 && peer.report.reserved == 0
+        };
+        let has_had_turn = self.turn_began_at.is_some_and(|at| now >= at + TURN_TIME);
+        let joins = self.turn == 0 && self.load.waiting > 0;
+        if self.load.demand() == 0 {
+            self.turn = 0;
+        } else if joins || has_had_turn && peers.iter().any(starves) {
+            let last = peers.iter().map(|peer| peer.report.turn).max();
+            self.turn = last.unwrap_or(0).saturating_add(1);
+            self.turn_began_at = None;
+        }
+    }
+
+    /// Whether the other nodes need a changed report at once, and not with the next advertisement.
+    pub(super) fn is_urgent(&self, before: Option<&LoadReport>, now: Option<&LoadReport>) -> bool {
+        let reserved = |report: Option<&LoadReport>| report.map_or(0, |report| report.reserved);
+        if before.is_none() {
+            now.is_some()
+        } else if self.own_limit.is_none() {
+            false
+        } else if reserved(now) > reserved(before) {
+            self.role == Role::Alone || self.load.waiting > 0
+        } else {
+            reserved(now) < reserved(before) && self.role == Role::Standby
+        }
+    }
+}
+
+/// Whether the sender of a report needs the reservations of all other nodes.
+fn is_active(report: &LoadReport) -> bool {
+    report.load.demand() > 0 || report.is_changing
+}
+
+/// Orders the nodes: first those in the queue, by their turns, and then the others.
+fn position(turn: u32, node: MemberId) -> (bool, u32, MemberId) {
+    (turn == 0, turn, node)
+}
+
+fn sum(numbers: impl Iterator<Item = u32>) -> u32 {
+    numbers.fold(0, u32::saturating_add)
+}

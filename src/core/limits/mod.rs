@@ -1,0 +1,400 @@
+//! The limits of backends, which count for the whole cluster, and the connections of other nodes
+//! that `leastconn` counts.
+//!
+//! Each node has a *share* of each limit: the number of connections up to which its proxy admits
+//! clients. It counts its open and waiting clients every 50 ms, and advertises them with a
+//! *reservation*, which is never below its share or its open connections. Gossip would be too slow:
+//! each of its rounds reaches only a few nodes.
+//!
+//! 1. From these numbers all nodes calculate the same fair division (`division`).
+//! 2. A share that is too large shrinks at once. The reservation follows after the next count.
+//! 3. A share that is too small grows into room that no other node has reserved, and only after the
+//!    node has advertised its own reservation for 350 ms (`account`). So if two nodes reserve the same
+//!    room, each receives the other's reservation before it opens a connection.
+//! 4. The only node that gets new clients takes unreserved room without that wait. So a new holder
+//!    serves at once.
+//!
+//! While no node has a client at an address and no share changes, the nodes keep their shares and
+//! advertise nothing. The first report makes all nodes with a share advertise theirs again. A node that
+//! never does, such as a witness or one of version 0.6, has reserved nothing.
+//!
+//! The promise: while messages take less than 120 ms, the nodes that receive each other have no more
+//! connections than the limit. The exception are connections from the last 200 ms before a VIP
+//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that.
+
+mod account;
+mod daemons;
+mod division;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::daemons::{
+    OldLoad, OldLoads, old_loads, old_shares, place_old_clients, release_places, running_shares,
+};
+
+use self::account::{Account, Peer, Role};
+use crate::event::{Effects, Output};
+use crate::members::Advertising;
+use crate::model::{
+    BackendLoads, BackendShare, BackendShares, Balance, EndpointId, LoadReports, MemberId,
+    ServiceId, ServiceSettings, Time, VipState,
+};
+use crate::node::{Context, NodeState};
+use crate::services::{Backend, Endpoint};
+use crate::vip::VipInstance;
+
+/// How often the proxy's clients are counted.
+const COUNT_INTERVAL: Duration = Duration::from_millis(50);
+/// How often they are counted if no backend has a limit, and this node advertises no connections.
+const SLOW_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// A changed report waits this long for a regular advertisement. With the default interval, one comes.
+const REPORT_INTERVAL: Duration = Duration::from_millis(120);
+/// The most addresses that the nodes exchange reports about. A report has some 12 bytes, and 31 at
+/// most. The limits of further addresses count for each node.
+const MOST_SHARED: usize = 500;
+
+/// How much of a backend's limit the cluster uses, over all addresses of the backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct LimitUse {
+    /// The open connections of all nodes that count.
+    pub open: u64,
+    /// The limit in force: the lowest one of the nodes that use the backend.
+    pub limit: u64,
+}
+
+/// This node's shares of all backends.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Limits {
+    accounts: BTreeMap<EndpointId, Account>,
+    /// The addresses that mean the same server on all nodes, and that advertisements have room for.
+    shared: BTreeSet<EndpointId>,
+    has_limit: bool,
+    /// When the accounts have to follow a change of the backends.
+    list_at: Option<Time>,
+    listed_at: Time,
+    nodes: BTreeMap<ServiceId, ServiceNodes>,
+    pub(crate) shares: BackendShares,
+    /// What the next advertisement to all nodes will contain.
+    reports: LoadReports,
+    advertised_at: Time,
+    counted_at: Time,
+    /// A count has arrived since the last decision.
+    has_count: bool,
+    /// The numbers of this node or of a member have changed since the shares were calculated.
+    has_other_loads: bool,
+}
+
+/// The nodes that count for the backends of one service.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+struct ServiceNodes {
+    role: Role,
+    /// The other nodes, each with whether it gets new clients.
+    members: Vec<(MemberId, bool)>,
+}
+
+/// The accounts, as an upgrade passes them on.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct SavedLimits(Vec<(EndpointId, Account)>);
+
+impl Limits {
+    pub(crate) fn save(&self) -> SavedLimits {
+        SavedLimits(self.accounts.clone().into_iter().collect())
+    }
+
+    pub(crate) fn restore(saved: SavedLimits) -> Self {
+        Self {
+            accounts: saved.0.into_iter().collect(),
+            ..Self::new()
+        }
+    }
+
+    /// The first decision creates the accounts.
+    pub(crate) fn new() -> Self {
+        Self {
+            list_at: Some(Time::ZERO),
+            ..Self::default()
+        }
+    }
+
+    /// Lets the next decision follow new settings.
+    pub(crate) fn reload(&mut self) {
+        self.list_at = Some(Time::ZERO);
+    }
+
+    /// Records a count that the proxy has made while it had the present shares.
+    pub(crate) fn record_loads(&mut self, loads: &BackendLoads) {
+        self.has_count = true;
+        for (endpoint, account) in &mut self.accounts {
+            let load = loads.get(endpoint).copied().unwrap_or_default();
+            self.has_other_loads |= load != account.load;
+            account.record_load(load);
+        }
+    }
+
+    /// Records that a member advertises other reports than before.
+    pub(crate) fn record_other_reports(&mut self) {
+        self.has_other_loads = true;
+    }
+
+    /// When [`update`](Self::update) is due.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        let count_at = self.counts_often().then(|| self.count_at());
+        count_at.into_iter().chain(self.list_at).min()
+    }
+
+    fn counts_often(&self) -> bool {
+        self.has_limit || !self.reports.is_empty()
+    }
+
+    fn count_at(&self) -> Time {
+        if self.counts_often() {
+            self.counted_at + COUNT_INTERVAL
+        } else {
+            self.counted_at + SLOW_COUNT_INTERVAL
+        }
+    }
+
+    /// Updates the shares, and orders the next count. `has_other_nodes` is true if a member or a VIP
+    /// may have changed since the last call.
+    pub(crate) fn update(
+        &mut self,
+        node: &NodeState,
+        vips: &[VipInstance],
+        has_other_nodes: bool,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        if std::mem::take(&mut effects.has_other_pools)
+            && self.list_at.is_none()
+            && node.settings.services.iter().any(may_need_accounts)
+        {
+            self.list_at = Some(self.listed_at + COUNT_INTERVAL);
+        }
+        let is_listed = self.list_at.take_if(|at| now >= *at).is_some();
+        if is_listed {
+            self.list_accounts(node, now);
+        } else if self.accounts.is_empty() {
+            return;
+        }
+        let has_count = std::mem::take(&mut self.has_count);
+        let has_role = |role| self.nodes.values().any(|nodes| nodes.role == role);
+        let has_reports = !self.reports.is_empty() || !node.backend_loads.is_empty();
+        // The only serving node takes at once what another one has freed. With several serving nodes
+        // that would mean a calculation for each advertisement.
+        let mut is_due = is_listed
+            || has_count && (self.has_other_loads || has_reports)
+            || self.has_other_loads && has_role(Role::Alone);
+        let mut counts = now >= self.count_at();
+        if is_listed || has_other_nodes || has_role(Role::Starting) {
+            let nodes = self.find_nodes(vips, &node.context(now));
+            if nodes != self.nodes {
+                self.nodes = nodes;
+                is_due = true;
+                counts = true;
+            }
+        }
+        if is_due {
+            self.calculate(node, now, effects);
+        }
+        if counts && !self.accounts.is_empty() {
+            self.counted_at = now;
+            effects.push(Output::CountBackendLoads);
+        }
+    }
+
+    /// Keeps an account for each address of a backend with a limit or with `leastconn`.
+    fn list_accounts(&mut self, node: &NodeState, now: Time) {
+        self.listed_at = now;
+        let mut before = std::mem::take(&mut self.accounts);
+        let mut shared = Vec::new();
+        let services = node.configured_services();
+        for (settings, service) in services.filter(|(settings, _)| may_need_accounts(settings)) {
+            for backend in service.backends() {
+                for endpoint in endpoints_of(backend) {
+                    let limit = backend.max_connections(endpoint.address);
+                    if limit.is_none() && settings.balance != Balance::LeastConnections {
+                        continue;
+                    }
+                    let mut account = before.remove(&endpoint).unwrap_or_default();
+                    account.service = settings.id;
+                    account.own_limit = limit.map(|limit| limit.try_into().unwrap_or(u32::MAX));
+                    self.accounts.insert(endpoint, account);
+                    // A loopback address is another server on each machine.
+                    if !endpoint.address.ip().is_loopback() || node.settings.address.is_loopback() {
+                        shared.push((limit.is_none(), endpoint));
+                    }
+                }
+            }
+        }
+        // Limits come first, and otherwise the order of the file stays.
+        shared.sort_by_key(|(has_no_limit, _)| *has_no_limit);
+        shared.truncate(MOST_SHARED);
+        self.shared = shared.into_iter().map(|(_, endpoint)| endpoint).collect();
+        self.has_limit = self.accounts.values().any(|one| one.own_limit.is_some());
+    }
+
+    fn find_nodes(
+        &self,
+        vips: &[VipInstance],
+        context: &Context<'_>,
+    ) -> BTreeMap<ServiceId, ServiceNodes> {
+        let accounts = self.accounts.values();
+        let mut by_service: BTreeMap<ServiceId, Option<VipNodes>> =
+            accounts.map(|account| (account.service, None)).collect();
+        for vip in vips {
+            let nodes = VipNodes::of(vip, context);
+            for service in &vip.settings().services {
+                if let Some(all) = by_service.get_mut(service) {
+                    let all = all.get_or_insert_default();
+                    all.serving.extend(&nodes.serving);
+                    all.replaced.extend(&nodes.replaced);
+                }
+            }
+        }
+        let services = by_service.into_iter();
+        services
+            .map(|(id, of_vips)| (id, ServiceNodes::new(of_vips.as_ref(), context)))
+            .collect()
+    }
+
+    fn calculate(&mut self, node: &NodeState, now: Time, effects: &mut Effects) {
+        self.has_other_loads = false;
+        self.reports.clear();
+        let mut shares = BackendShares::new();
+        let mut peers = Vec::new();
+        let me = node.settings.me;
+        for (endpoint, account) in &mut self.accounts {
+            if !self.shared.contains(endpoint) {
+                account.update(me, Role::Alone, &[], now);
+            } else if let Some(nodes) = self.nodes.get(&account.service) {
+                let key = endpoint.short();
+                peers.clear();
+                peers.extend(nodes.members.iter().filter_map(|&(id, serves)| {
+                    let reports = &node
+                        .members
+                        .get(id)?
+                        .advertisement()
+                        .extension
+                        .backend_loads;
+                    let report = reports.get(&key).copied().unwrap_or_default();
+                    Some(Peer { id, serves, report })
+                }));
+                let report = account.update(me, nodes.role, &peers, now);
+                let before = node.backend_loads.get(&key);
+                let is_repeated = report.is_some_and(|report| report.is_changing);
+                let is_overdue = account.own_limit.is_some()
+                    && now >= self.advertised_at + REPORT_INTERVAL
+                    && (is_repeated || before != report.as_ref());
+                effects.advertise_now |= is_overdue || account.is_urgent(before, report.as_ref());
+                self.reports.extend(report.map(|report| (key, report)));
+            }
+            if account.share != BackendShare::default() {
+                shares.insert(*endpoint, account.share);
+            }
+        }
+        if shares != self.shares {
+            self.shares = shares;
+            effects.push(Output::BackendSharesChanged);
+        }
+    }
+
+    /// Puts the latest reports into this node's advertisements. Call this right before one goes to
+    /// all members.
+    pub(crate) fn publish(&mut self, node: &mut NodeState, now: Time) {
+        self.advertised_at = now;
+        if self.reports.is_empty() && node.backend_loads.is_empty() {
+            return;
+        }
+        node.backend_loads.clone_from(&self.reports);
+        for (endpoint, account) in &mut self.accounts {
+            let report = self.reports.get(&endpoint.short());
+            account.record_notice(report.map_or(0, |report| report.reserved), now);
+        }
+    }
+
+    /// `None` if no address of the backend has a limit.
+    pub(crate) fn use_of(&self, backend: &Backend) -> Option<LimitUse> {
+        let mut sum = None::<LimitUse>;
+        for account in endpoints_of(backend).filter_map(|endpoint| self.accounts.get(&endpoint)) {
+            if let Some(limit) = account.limit {
+                let sum = sum.get_or_insert_default();
+                sum.open += u64::from(account.load.open) + u64::from(account.share.elsewhere);
+                sum.limit += u64::from(limit);
+            }
+        }
+        sum
+    }
+}
+
+/// The nodes that have a part in one or several VIPs.
+#[derive(Debug, Default)]
+struct VipNodes {
+    /// The nodes that get new clients. This node can be one of them.
+    serving: BTreeSet<MemberId>,
+    /// The silent holders whose VIP another node has taken over.
+    replaced: BTreeSet<MemberId>,
+}
+
+impl VipNodes {
+    fn of(own: &VipInstance, context: &Context<'_>) -> Self {
+        let Context { now, members, .. } = *context;
+        let mut nodes = Self::default();
+        let holds = own.state() == VipState::Active;
+        if holds || own.gets_clients() {
+            nodes.serving.insert(context.me);
+        }
+        let terms = members.holders(own.id()).map(|holder| holder.vip.term);
+        let latest_term = terms.chain(holds.then(|| own.term())).max();
+        for Advertising { id, member, vip } in members.advertising(own.id()) {
+            let holds = vip.state == VipState::Active;
+            if holds && !member.is_alive(now) && Some(vip.term) < latest_term {
+                nodes.replaced.insert(id);
+            } else if holds || vip.serves {
+                nodes.serving.insert(id);
+            }
+        }
+        nodes
+    }
+}
+
+impl ServiceNodes {
+    /// `of_vips` is `None` for a service without a VIP, whose clients can arrive at any node.
+    fn new(of_vips: Option<&VipNodes>, context: &Context<'_>) -> Self {
+        let serves = |id, is_leaving: bool| match of_vips {
+            Some(nodes) => nodes.serving.contains(&id),
+            None => !is_leaving,
+        };
+        let mut members = Vec::new();
+        for (id, member) in context.members.iter() {
+            let is_replaced = of_vips.is_some_and(|nodes| nodes.replaced.contains(&id));
+            if member.may_have_connections(context.now) && !is_replaced {
+                members.push((id, serves(id, member.advertisement().leaving)));
+            }
+        }
+        let role = if !context.node.readiness.is_synced() {
+            Role::Starting
+        } else if !serves(context.me, context.node.stop.is_some()) {
+            Role::Standby
+        } else if members.iter().any(|(_, serves)| *serves) {
+            Role::OneOfSeveral
+        } else {
+            Role::Alone
+        };
+        Self { role, members }
+    }
+}
+
+/// Whether a service uses `leastconn`, or one of its backends has a limit or can get one from its agent.
+fn may_need_accounts(service: &ServiceSettings) -> bool {
+    let mut backends = service.backends.iter();
+    service.balance == Balance::LeastConnections
+        || backends.any(|backend| backend.max_connections.is_some() || backend.has_agent)
+}
+
+fn endpoints_of(backend: &Backend) -> impl Iterator<Item = EndpointId> {
+    let addresses = backend.endpoints().iter().filter_map(Endpoint::address);
+    addresses.map(|address| EndpointId::new(address, backend.id()))
+}
