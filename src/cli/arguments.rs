@@ -443,8 +443,8 @@ pub(super) struct LabArguments {
     /// Make the VIP reachable at `http://127.0.0.1:PORT`; the default is 8080
     #[arg(long, value_name = "PORT")]
     pub(super) port: Option<u16>,
-    /// Run a script: `demo` (with at least 3 nodes), `survive`, `scale`, or a file with one step on
-    /// each line
+    /// Run a script: `demo` (with at least 3 nodes), `survive`, `scale`, `views`, or a file with one
+    /// step on each line
     #[arg(long, value_name = "NAME-or-FILE")]
     pub(super) script: Option<String>,
 }

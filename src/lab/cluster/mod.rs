@@ -19,7 +19,7 @@ use std::time::Duration;
 use self::client::{Client, ClientPlan};
 use self::node::{Launch, Node};
 use self::sandbox::{Sandbox, own_program};
-use self::sessions::Sessions;
+use self::sessions::{IdleClients, Sessions};
 use self::web::Web;
 use crate::error::{LabError, MOST_BACKENDS, MOST_NODES};
 use crate::network::arp_monitor::ArpMonitor;
@@ -54,6 +54,8 @@ pub enum ConfigSource {
     AllActive,
     /// The cluster of `--script demo`.
     Demo,
+    /// The cluster of `--script views`.
+    Views,
     /// One text for all nodes.
     Text(String),
     /// One text per node, in order. Further nodes use the last one.
@@ -213,6 +215,7 @@ impl Builder {
             ConfigSource::AllActive => settings::with_sessions(&nodes, &backends, "proxy")
                 .replace("[[vip]]\n", "[[vip]]\nactive = \"all\"\n"),
             ConfigSource::Demo => settings::demo(&nodes, &backends),
+            ConfigSource::Views => settings::views(&nodes, &backends),
             ConfigSource::Text(text) => text.clone(),
             ConfigSource::Texts(texts) => texts
                 .get(node)
@@ -290,6 +293,13 @@ impl Lab {
     pub fn sessions(&self, count: usize) -> Result<Sessions, LabError> {
         let sessions = self.client.namespace().within(|| Sessions::open(count));
         sessions.map_err(LabError::system("open connections"))
+    }
+
+    /// Opens connections through the VIP that each send one request, and then stay open. Needs
+    /// [`ConfigSource::Views`].
+    pub(crate) fn idle_clients(&self, count: usize) -> Result<IdleClients, LabError> {
+        let clients = self.client.namespace().within(|| IdleClients::open(count));
+        clients.map_err(LabError::system("open connections"))
     }
 
     /// Starts recording which machines answer for `vip`.

@@ -4,10 +4,10 @@
 //! connection soon, and its packets are repeated until they find a way. A client that only
 //! receives, or is silent, notices nothing. So there are all kinds.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpStream as BlockingStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::settings::{SESSIONS_PORT, TARGET, TARGET_IPV6};
+use crate::error::LabError;
 use crate::system::background;
 use crate::system::emulation::is_emulated;
 
@@ -240,8 +241,43 @@ async fn expect(stream: &mut TcpStream, number: u32, count: usize) -> io::Result
     }
 }
 
+/// Connections that each send one request, and stay open until this is dropped.
+#[derive(Debug)]
+pub(crate) struct IdleClients(Vec<BlockingStream>);
+
+impl IdleClients {
+    /// Opens connections from this thread's network namespace to the lab's VIP.
+    pub(super) fn open(count: usize) -> io::Result<Self> {
+        let mut streams = Vec::new();
+        for _ in 0..count {
+            let mut stream = BlockingStream::connect((*TARGET.ip(), SESSIONS_PORT))?;
+            stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+            stream.write_all(&[Traffic::Echo as u8])?;
+            // No pause, and the first number.
+            stream.write_all(&[0; 8])?;
+            streams.push(stream);
+        }
+        Ok(Self(streams))
+    }
+
+    /// Waits until the server has answered each request.
+    pub(crate) fn await_replies(&mut self) -> Result<(), LabError> {
+        let mut streams = self.0.iter_mut();
+        let outcome = streams.try_for_each(|stream| stream.read_exact(&mut [0; 4]));
+        outcome.map_err(LabError::system("read the server's reply"))
+    }
+}
+
+/// The connections of one server. A health check sends nothing, and doesn't count.
+#[derive(Debug, Default)]
+pub(super) struct OpenSessions {
+    now: AtomicUsize,
+    /// The most that were open at once.
+    pub(super) most: AtomicUsize,
+}
+
 /// Serves the other ends, over IPv4 and IPv6, until the runtime ends.
-pub(crate) async fn serve() -> io::Result<()> {
+pub(super) async fn serve(open: Arc<OpenSessions>) -> io::Result<()> {
     let socket = Socket::new(Domain::IPV6, Type::STREAM.nonblocking().cloexec(), None)?;
     socket.set_only_v6(false)?;
     socket.set_reuse_address(true)?;
@@ -250,14 +286,22 @@ pub(crate) async fn serve() -> io::Result<()> {
     socket.listen(BACKLOG)?;
     let listener = TcpListener::from_std(socket.into())?;
     loop {
-        let (stream, _) = listener.accept().await?;
-        // The client notices a broken connection.
-        tokio::spawn(async { drop(serve_one(stream).await) });
+        let (mut stream, _) = listener.accept().await?;
+        let open = Arc::clone(&open);
+        tokio::spawn(async move {
+            let Ok(kind) = stream.read_u8().await else {
+                return;
+            };
+            let before = open.now.fetch_add(1, Ordering::Relaxed);
+            open.most.fetch_max(before + 1, Ordering::Relaxed);
+            // The client notices a broken connection.
+            drop(serve_one(&mut stream, kind).await);
+            open.now.fetch_sub(1, Ordering::Relaxed);
+        });
     }
 }
 
-async fn serve_one(mut stream: TcpStream) -> io::Result<()> {
-    let kind = stream.read_u8().await?;
+async fn serve_one(stream: &mut TcpStream, kind: u8) -> io::Result<()> {
     let pause = Duration::from_millis(stream.read_u32().await?.into());
     if kind == Traffic::Download as u8 || kind == Traffic::Push as u8 {
         let count = if kind == Traffic::Push as u8 {

@@ -52,7 +52,7 @@ pub(crate) fn default_cluster(
         priorities.join(", ")
     ));
     add(format_args!(
-        "track = [{{ service = \"myweb\", weight = 2 }}]\n"
+        "track = [{{ service = \"myweb\", weight = 20 }}]\n"
     ));
     add(format_args!(
         "\n[[service]]\nname = \"myweb\"\nlisten = [\"0.0.0.0:{}\"]\n",
@@ -87,8 +87,25 @@ pub(crate) fn demo(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]
     format!(
         "[cluster]\nname = \"myweb\"\nseeds = [{seed}]\n\n[[check]]\nname = \"demo\"\nfile = \"{RUN}/{DEMO_CHECK_FILE}\"\n{}",
         vip_and_service
-            .replace("{ service = \"myweb\", weight = 2 }]", &track)
+            .replace("{ service = \"myweb\", weight = 20 }]", &track)
             .replace("listen = ", check)
+    )
+}
+
+/// The `max_connections` of the database in [`views`].
+pub(crate) const DATABASE_LIMIT: usize = 12;
+
+/// The default cluster with frequent health checks, and a second service with a limit. Its only backend
+/// is the second web server.
+pub(crate) fn views(nodes: &[(String, Ipv4Addr)], backends: &[(String, Ipv4Addr)]) -> String {
+    let check = "check = { interval = \"500ms\", timeout = \"1s\" }\nlisten = ";
+    let text = default_cluster(nodes, backends).replace("listen = ", check);
+    let Some((name, address)) = backends.get(1) else {
+        return text;
+    };
+    format!(
+        "{text}\n[[service]]\nname = \"database\"\nlisten = [\"0.0.0.0:{SESSIONS_PORT}\"]\ntimeout = {{ queue = \"20s\" }}\n\
+         \n[[service.backend]]\nname = \"{name}\"\naddress = \"{address}:{SESSIONS_PORT}\"\nmax_connections = {DATABASE_LIMIT}\n"
     )
 }
 

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::sessions;
+use super::sessions::{self, OpenSessions};
 use crate::error::LabError;
 use crate::system::background::{self, JoinOnDrop};
 use crate::system::namespace::Namespace;
@@ -44,6 +44,7 @@ pub struct Web {
 struct Counts {
     accepted: AtomicU64,
     answered: AtomicU64,
+    sessions: Arc<OpenSessions>,
 }
 
 enum Order {
@@ -96,6 +97,11 @@ impl Web {
         self.counts.answered.load(Ordering::Relaxed)
     }
 
+    /// The most long connections that this machine's server has had at once.
+    pub(crate) fn most_sessions(&self) -> usize {
+        self.counts.sessions.most.load(Ordering::Relaxed)
+    }
+
     fn order(&self, order: fn(SyncSender<io::Result<()>>) -> Order) -> Result<(), LabError> {
         let (done, outcome) = sync_channel(1);
         // If the thread has ended, the order is dropped with `done`, and `recv` fails.
@@ -117,8 +123,9 @@ async fn serve(name: String, counts: Arc<Counts>, mut orders: mpsc::Receiver<Ord
         "HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{name}\n"
     );
     let answer: Arc<str> = answer.into();
+    let open = Arc::clone(&counts.sessions);
     tokio::spawn(async {
-        if let Err(error) = sessions::serve().await {
+        if let Err(error) = sessions::serve(open).await {
             tracing::error!(%error, "no server for long connections");
         }
     });

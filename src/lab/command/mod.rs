@@ -5,6 +5,7 @@ mod interactive;
 pub(super) mod runner;
 pub(super) mod script;
 mod terminal;
+mod views;
 
 use std::fs;
 use std::io;
@@ -40,7 +41,7 @@ pub struct Options {
     pub configs: Vec<PathBuf>,
     /// The forwarded port on 127.0.0.1; `None` for 8080.
     pub port: Option<u16>,
-    /// `demo`, `survive`, `scale` or the path of a script; `None` for interactive commands on
+    /// `demo`, `survive`, `scale`, `views` or the path of a script; `None` for interactive commands on
     /// standard input.
     pub script: Option<String>,
 }
@@ -90,7 +91,7 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
     };
     let no_config =
         "--config needs a chinthe file; `chinthe import` converts those of keepalived and haproxy";
-    let no_script = "--script needs `demo`, `survive`, `scale` or a file with actions; `help` in a lab lists them";
+    let no_script = "--script needs `demo`, `survive`, `scale`, `views` or a file with actions; `help` in a lab lists them";
     let texts = options
         .configs
         .iter()
@@ -105,6 +106,7 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
         Some("demo") => ConfigSource::Demo,
         Some("survive") => ConfigSource::Kernel,
         Some("scale") => ConfigSource::AllActive,
+        Some("views") => ConfigSource::Views,
         Some(_) | None => ConfigSource::Default,
     };
     let script = match options.script.as_deref() {
@@ -113,6 +115,11 @@ fn prepare(options: &Options) -> Result<Prepared, ErrorReport> {
         Some("demo") => Some(script::FAILOVERS.to_owned()),
         Some("survive") => Some(script::SURVIVE.to_owned()),
         Some("scale") => Some(script::SCALE.to_owned()),
+        Some("views") if config == ConfigSource::Views => None,
+        Some("views") => {
+            let message = "the script `views` needs the lab's own configuration";
+            return Err(Failure::new(message, "leave out --config").into());
+        }
         Some(file) => Some(read(&file.into(), no_script)?),
     };
     let script = script
@@ -213,9 +220,11 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         .map_err(not_forwarded)?;
 
     let is_demo = config == ConfigSource::Demo;
+    let is_views = config == ConfigSource::Views;
     let (least_nodes, least_backends) = match config {
         ConfigSource::Demo => (demo::NODES, demo::BACKENDS),
         ConfigSource::AllActive => (script::SCALE_NODES, 0),
+        ConfigSource::Views => (views::NODES, views::BACKENDS),
         _ => (0, 0),
     };
     let nodes = options.nodes.max(least_nodes);
@@ -229,6 +238,10 @@ fn run_inside(sandbox: Sandbox, options: &Options, prepared: Prepared) -> Result
         return demo::run(&lab, backends);
     }
     let mut runner = Runner::new(lab, target, began)?;
+    if is_views {
+        println!("views: {}", views::run(&mut runner)?);
+        return Ok(());
+    }
     if let Some(script) = script {
         let summary = runner.play(&script)?;
         println!(

@@ -66,11 +66,22 @@ impl Runner {
 
     /// Runs a whole script and returns a summary in one sentence.
     pub(crate) fn play(&mut self, script: &[Line]) -> Result<String, LabError> {
-        self.client = Some(self.lab.client(ClientPlan::of(self.vip))?);
+        self.start_client()?;
         for line in script {
             self.perform(&line.action)
                 .map_err(|error| LabError::Other(format!("line {}: {error}", line.number)))?;
         }
+        self.finish()
+    }
+
+    /// Starts the client that sends requests during a script.
+    pub(super) fn start_client(&mut self) -> Result<(), LabError> {
+        self.client = Some(self.lab.client(ClientPlan::of(self.vip))?);
+        Ok(())
+    }
+
+    /// Ends the clients of a script, prints what they have seen, and returns a summary in one sentence.
+    pub(super) fn finish(&mut self) -> Result<String, LabError> {
         if let Some(client) = &mut self.client {
             client.finish();
         }
@@ -195,7 +206,7 @@ impl Runner {
         Ok(vip.and_then(|vip| vip[field].as_str()).map(str::to_owned))
     }
 
-    fn perform(&mut self, action: &Action) -> Result<(), LabError> {
+    pub(super) fn perform(&mut self, action: &Action) -> Result<(), LabError> {
         match action {
             Action::Say(text) => self.print(text),
             Action::Wait(time) => pause(*time),
@@ -400,7 +411,7 @@ impl Runner {
         self.done_at = Instant::now();
     }
 
-    fn print(&self, text: &str) {
+    pub(super) fn print(&self, text: &str) {
         println!("{:6.2} s  {text}", self.began.elapsed().as_secs_f64());
     }
 

@@ -80,6 +80,7 @@ pub(crate) const HELP: &str = "\
   expect holder NODE within 1s                expect takeover within 1s
   expect answer [from WEB] within 1s          expect progress within 1s
   expect shares all within 1s                 expect shares without NODE within 1s
+`cut holder web1` takes a web server from one node. The VIP leaves it after 15 s.
 NODE can also be `holder`, the node that holds the VIP, or `victim`, the machine
 of the last action. `drain`, `maint`, `ready` and `move` also take the arguments
 of chinthe's own commands, such as `--for 1m`. Not in scripts:

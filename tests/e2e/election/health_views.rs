@@ -10,10 +10,12 @@ use crate::support::cluster::{
 };
 use crate::support::edit::{Edit, toml};
 use crate::support::harness::{Outcome, Test, test_fn};
+use crate::support::program::Program;
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_holder_with_a_high_priority_keeps_the_vip_until_its_last_backend_fails),
     test_fn!(a_backend_that_no_node_reaches_changes_no_priority),
+    test_fn!(outside in_the_lab_a_lost_backend_moves_the_vip_and_a_limit_holds).long(),
     test_fn!(dead_backends_without_a_health_check_move_no_vip).long(),
     test_fn!(health_views_of_dead_members_are_ignored).long(),
     test_fn!(the_log_shows_each_step_of_a_failover_and_no_secret).long(),
@@ -137,6 +139,19 @@ fn a_holder_with_a_high_priority_keeps_the_vip_until_its_last_backend_fails(
         await_views(&cluster.lab, node, "web2", |view| view == "up", 3)?;
     }
     cluster.assert_one_answerer();
+    Ok(())
+}
+
+fn in_the_lab_a_lost_backend_moves_the_vip_and_a_limit_holds() -> Outcome {
+    let printed = std::process::Command::new(cluster::CHINTHE)
+        .args(["lab", "--script", "views"])
+        .succeed()?;
+    for part in [
+        "111 = 101 + 10 (myweb: reaches 1 of 2 backends)",
+        "the database had 12 connections at most",
+    ] {
+        assert!(printed.contains(part), "{part} is missing in:\n{printed}");
+    }
     Ok(())
 }
 
