@@ -41,7 +41,9 @@ pub(super) fn add(families: &mut Families<'_>, vips: &[Vip], events: &[Record], 
     let mut takeovers = BTreeMap::new();
     for event in events {
         let milliseconds = event.fields.get("total_ms").and_then(Value::as_f64);
+        // A VIP that a reload has removed leaves no series behind.
         if event.name() == COMPLETE
+            && vips.iter().any(|vip| vip.name == text(event, "vip"))
             && AGE.contains(&now.duration_since(event.at))
             && let Some(milliseconds) = milliseconds
         {
