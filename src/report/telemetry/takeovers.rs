@@ -19,8 +19,11 @@ pub const TAKEOVER_EVENTS: [&str; 2] = [RELEASED, COMPLETE];
 const RELEASED: &str = "vip.released";
 const COMPLETE: &str = "failover.complete";
 
-/// The age at which a takeover has a series. By its beginning, the former holder's event has arrived.
+/// The age at which a takeover has a series. By its beginning, the other nodes' events have usually arrived.
 const AGE: Range<SignedDuration> = SignedDuration::from_secs(1)..SignedDuration::from_mins(5);
+
+/// The time in which the former holder's event reaches even a node that has just started.
+const RELEASE_WAIT: SignedDuration = SignedDuration::from_secs(10);
 
 /// Adds `chinthe_takeover_seconds` for the `events` of the timeline.
 pub(super) fn add(families: &mut Families<'_>, vips: &[Vip], events: &[Record], now: Timestamp) {
@@ -46,11 +49,12 @@ pub(super) fn add(families: &mut Families<'_>, vips: &[Vip], events: &[Record], 
             && vips.iter().any(|vip| vip.name == text(event, "vip"))
             && AGE.contains(&now.duration_since(event.at))
             && let Some(milliseconds) = milliseconds
+            && let Some(cause) = cause(event, events, now)
         {
             let labels = [
                 text(event, "vip"),
                 event.node(),
-                cause(event, events),
+                cause,
                 text(event, "trace_id"),
             ];
             takeovers.insert(labels, milliseconds / 1000.0);
@@ -67,11 +71,12 @@ fn text<'a>(event: &'a Record, field: &str) -> &'a str {
 }
 
 /// Why the former holder has released the VIP. Without such an event, the new holder's cause: the
-/// guard of a crashed daemon resigns without one.
-fn cause<'a>(takeover: &'a Record, events: &'a [Record]) -> &'a str {
+/// guard of a crashed daemon resigns without one. `None` while the event may still arrive, because a
+/// series with another cause would count as a second takeover.
+fn cause<'a>(takeover: &'a Record, events: &'a [Record], now: Timestamp) -> Option<&'a str> {
     let own_cause = text(takeover, "cause");
     if own_cause != Cause::Resignation.as_str() {
-        return own_cause;
+        return Some(own_cause);
     }
     let term = |event: &Record| event.fields.get("term").and_then(Value::as_u64);
     let former_term = term(takeover).and_then(|term| term.checked_sub(1));
@@ -80,5 +85,9 @@ fn cause<'a>(takeover: &'a Record, events: &'a [Record]) -> &'a str {
             && text(event, "vip") == text(takeover, "vip")
             && term(event) == former_term
     });
-    release.map_or(own_cause, |release| text(release, "cause"))
+    match release {
+        Some(release) => Some(text(release, "cause")),
+        None if now.duration_since(takeover.at) < RELEASE_WAIT => None,
+        None => Some(own_cause),
+    }
 }

@@ -862,6 +862,8 @@ fn a_recent_takeover_of_any_node_has_its_duration_and_the_cause_of_the_former_ho
             event(30, "vip.released", 1, "shutdown"),
             event(30, "failover.complete", 2, "resignation"),
             event(20, "failover.complete", 3, "resignation"),
+            // The former holder's event may still arrive.
+            event(3, "failover.complete", 4, "resignation"),
         ],
         ..DaemonCounters::default()
     };
