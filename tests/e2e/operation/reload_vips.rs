@@ -72,10 +72,10 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
     let service = "[[service]]\nname = 'more'\nlisten = ['*:81']\n[[service.backend]]\nname = 'web1'\naddress = '192.168.56.11:80'\n";
     let larger = with_second_vip(&original) + service;
     if reloads >= 100 {
-        // The list of the latest 1000 events grows until it is full.
+        // The first reloads let the allocator reserve its memory.
         cluster
             .lab
-            .wait_for("a full list of events", WAIT_TIMEOUT * 9, || {
+            .wait_for("a thousand reloads", WAIT_TIMEOUT * 9, || {
                 (0..8).for_each(|_| drop(ha1.reload().and_then(|()| ha1.get("/livez"))));
                 cluster::sum(ha1, "chinthe_config_reloads_total", &[])
                     .is_ok_and(|count| count >= 1000.0)
@@ -122,7 +122,10 @@ fn add_and_remove(sandbox: Sandbox, reloads: u32) -> Outcome {
         "{reloads} reloads in {:?}, answers {answered:?}; memory and descriptors {before:?}, then {after:?}",
         began.elapsed()
     );
-    assert!(after[0] < before[0] + 1e6, "{before:?}, then {after:?}");
+    // The stored events grow up to their limit. A node admits them too slowly to reach it here.
+    let events = ha1.get("/api/v1/events")?.len() as f64;
+    let most = before[0] + events + 1e6;
+    assert!(after[0] < most, "{before:?}, then {after:?}");
     assert_eq!((sessions.finish().survived, term(ha1)?), (20, first_term));
     assert!(!ha1.metrics()?.contains("vi_2"));
     cluster.assert_one_answerer();
