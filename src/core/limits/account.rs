@@ -12,6 +12,9 @@ use crate::model::{BackendLoad, BackendShare, LoadReport, MemberId, ServiceId, T
 const NOTICE_TIME: Duration = Duration::from_millis(350);
 /// How long a node keeps its place while a limit that is too low leaves another node without any.
 const TURN_TIME: Duration = Duration::from_millis(500);
+/// How long the waiting clients of a node that has stopped serving go first at most. Clients at the
+/// node's own address could otherwise keep its queue from ending.
+const PRECEDENCE_TIME: Duration = Duration::from_secs(30);
 
 /// Another node that counts for an address.
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +67,8 @@ pub(super) struct Account {
     turn: u32,
     /// Since when this node has had a place in its present turn.
     turn_began_at: Option<Time>,
+    /// Until when [`LoadReport::has_oldest_clients`] is true.
+    precedence_until: Option<Time>,
 }
 
 impl Account {
@@ -108,6 +113,10 @@ impl Account {
         if std::mem::replace(&mut self.role, role).serves() && !role.serves() {
             // A share that was never advertised belongs to the next holder at once.
             self.share.places = 0;
+            self.precedence_until = Some(now + PRECEDENCE_TIME);
+        }
+        if role.serves() || self.load.waiting == 0 || self.precedence_until <= Some(now) {
+            self.precedence_until = None;
         }
         let Some(own_limit) = self.own_limit else {
             self.limit = None;
@@ -141,6 +150,7 @@ impl Account {
             load: self.load,
             reserved,
             is_changing: reserved > self.share.places.max(self.load.open),
+            has_oldest_clients: self.precedence_until.is_some(),
             turn: self.turn,
         };
         let is_asked = reserved > 0 && peers.iter().any(|peer| is_active(&peer.report));
@@ -153,10 +163,19 @@ impl Account {
         if self.role == Role::Starting || !serves && self.load.waiting == 0 {
             return 0;
         }
-        let party = |load, serves| Party { load, serves };
-        let mut parties = vec![(position(self.turn, me), party(self.load, serves))];
+        let own = Party {
+            load: self.load,
+            serves,
+            has_oldest_clients: self.precedence_until.is_some(),
+        };
+        let mut parties = vec![(position(self.turn, me), own)];
         for Peer { id, serves, report } in peers {
-            parties.push((position(report.turn, *id), party(report.load, *serves)));
+            let party = Party {
+                load: report.load,
+                serves: *serves,
+                has_oldest_clients: report.has_oldest_clients,
+            };
+            parties.push((position(report.turn, *id), party));
         }
         parties.sort_unstable_by_key(|(position, _)| *position);
         let own = parties.partition_point(|(other, _)| *other < position(self.turn, me));

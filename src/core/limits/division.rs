@@ -8,6 +8,8 @@ pub(super) struct Party {
     pub(super) load: BackendLoad,
     /// The node gets new clients, and so a part of the room that no client needs.
     pub(super) serves: bool,
+    /// The node's waiting clients have arrived before those of the other nodes.
+    pub(super) has_oldest_clients: bool,
 }
 
 /// The number of connections up to which each node should admit clients. Of nodes that are otherwise
@@ -16,7 +18,18 @@ pub(super) struct Party {
 /// The demands are met in a max-min fair way, as far as the open connections leave room. A node with
 /// more than its fair part gets less than it has open, so its next free places go to the others.
 pub(super) fn divide(limit: u32, parties: &[Party]) -> Vec<u32> {
-    let demands: Vec<_> = parties.iter().map(|one| (0, one.load.demand())).collect();
+    // One queue serves its oldest clients first. A former holder with a pool of connections would
+    // otherwise be above its fair part, and its waiting clients would time out.
+    let oldest = parties.iter().map(|one| {
+        if one.has_oldest_clients {
+            (0, one.load.demand())
+        } else {
+            (0, 0)
+        }
+    });
+    let first = fill(limit, &oldest.collect::<Vec<_>>());
+    let demands = parties.iter().map(|one| one.load.demand());
+    let demands: Vec<_> = first.into_iter().zip(demands).collect();
     let fair = fill(limit, &demands);
     let open = parties.iter().map(|one| one.load.open);
     let ranges: Vec<_> = open.zip(fair.iter().copied()).collect();
@@ -64,6 +77,7 @@ mod tests {
         let party = |(open, waiting, serves)| Party {
             load: BackendLoad { open, waiting },
             serves,
+            has_oldest_clients: false,
         };
         divide(limit, &nodes.map(party))
     }

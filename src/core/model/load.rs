@@ -52,6 +52,9 @@ pub struct LoadReport {
     pub reserved: u32,
     /// The sender's share differs from `reserved`, and is about to change.
     pub is_changing: bool,
+    /// The sender has just stopped getting new clients, so its waiting ones have arrived before those
+    /// of the other nodes.
+    pub has_oldest_clients: bool,
     /// The sender's position in the queue of nodes, for a limit that is too low for all of them. The
     /// lowest number is first. 0 if the sender is not in that queue.
     pub turn: u32,

@@ -198,6 +198,21 @@ fn clients_that_wait_in_an_old_daemon_get_the_places_that_a_former_holder_frees(
 }
 
 #[test]
+fn clients_that_wait_on_a_former_holder_get_their_places_before_later_clients() {
+    let mut cluster = Cluster::start(Setup::new(2, 12, Layout::OneHolder), 1);
+    cluster.add_burst(8, milliseconds(60_000));
+    cluster.run_for(milliseconds(100));
+    cluster.add_burst(12, milliseconds(1000));
+    cluster.apply(Event::MoveTo(1));
+    cluster.run_for(milliseconds(600));
+    cluster.add_burst(60, milliseconds(1000));
+    cluster.run_for(milliseconds(5000));
+    assert_eq!(cluster.admitted[0], 20);
+    assert!(cluster.admitted[1] > 0);
+    assert_eq!(cluster.finding(), None);
+}
+
+#[test]
 fn three_serving_nodes_use_most_of_the_room() {
     for (percent, least) in [(50, 90), (80, 80), (200, 95)] {
         let mut cluster = Cluster::start(Setup::new(3, 30, Layout::AllActive), 1);
