@@ -157,6 +157,12 @@ impl Account {
         (is_active(&report) || is_asked).then_some(report)
     }
 
+    /// Gives up the share. The node has to reserve its room again before it gets another one.
+    pub(super) fn give_up_share(&mut self) {
+        self.share.places = 0;
+        self.ceiling = self.load.open;
+    }
+
     /// The share that this node should have.
     fn target(&self, limit: u32, me: MemberId, peers: &[Peer]) -> u32 {
         let serves = self.role.serves();

@@ -20,7 +20,8 @@
 //!
 //! The promise: while messages take less than 120 ms, the nodes that receive each other have no more
 //! connections than the limit. The exception are connections from the last 200 ms before a VIP
-//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that.
+//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that. A node that has
+//! lost a backend doesn't count for it.
 
 mod account;
 mod daemons;
@@ -282,7 +283,14 @@ impl Limits {
                     let report = reports.get(&key).copied().unwrap_or_default();
                     Some(Peer { id, serves, report })
                 }));
-                let report = account.update(me, nodes.role, &peers, now);
+                let mut report = account.update(me, nodes.role, &peers, now);
+                let backend = node.services.backend(endpoint.backend);
+                if backend.is_some_and(|(_, backend)| backend.is_lost()) {
+                    // The connections can't even be closed, and would keep their places from the nodes
+                    // that reach the backend until `timeout.server`.
+                    account.give_up_share();
+                    report = None;
+                }
                 let before = node.backend_loads.get(&key);
                 let is_repeated = report.is_some_and(|report| report.is_changing);
                 let is_overdue = account.own_limit.is_some()

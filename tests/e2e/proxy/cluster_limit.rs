@@ -23,6 +23,7 @@ use crate::support::servers::{as_postgres, postgres_programs, run};
 
 pub(super) const TESTS: &[Test] = &[
     test_fn!(a_new_holder_counts_the_connections_of_the_former_one_and_of_its_old_daemon),
+    test_fn!(a_node_that_has_lost_a_backend_leaves_its_places_to_the_new_holder).long(),
     test_fn!(postgres_refuses_no_client_of_three_nodes_through_a_drain_and_upgrades)
         .long()
         .heavy(),
@@ -113,6 +114,33 @@ fn a_new_holder_counts_the_connections_of_the_former_one_and_of_its_old_daemon(
     assert!(status.contains("6 of 6"), "{status}");
     drop(old_limited);
     Ok(waiting.iter().try_for_each(await_echo)?)
+}
+
+fn a_node_that_has_lost_a_backend_leaves_its_places_to_the_new_holder(sandbox: Sandbox) -> Outcome {
+    let config = format!("{DEFAULT_CONFIG}{SERVICES}");
+    let lab = cluster::with_file(sandbox, config)
+        .without_daemons()
+        .start()?;
+    let web1 = lab.machine("web1")?;
+    serve_echo(listen_on(web1, (Ipv4Addr::UNSPECIFIED, 9001))?);
+    lab.nodes().iter().try_for_each(Node::start)?;
+    let cluster = Cluster::watch(lab)?;
+    let client = cluster.lab.machine("client")?.namespace();
+    let fill_backend = || {
+        let open = || (0..6).map(|_| TcpStream::connect((VIP, 82))).collect();
+        client.within::<Vec<TcpStream>>(open)
+    };
+    let stranded = fill_backend()?;
+    stranded.iter().try_for_each(await_echo)?;
+
+    let ha1 = cluster.lab.machine("ha1")?;
+    ha1.drop_packets_to(cluster.lab.machine("web1")?)?;
+    let ha2 = cluster.node("ha2")?;
+    cluster.lab.wait_for("free places", 3 * WAIT_TIMEOUT, || {
+        let used = backend_metric(ha2, "connections_limit_used", "limited", "a");
+        used == Some(0) && cluster::has_vip(ha2.machine())
+    })?;
+    Ok(fill_backend()?.iter().try_for_each(await_echo)?)
 }
 
 const CLIENTS: usize = 90;
