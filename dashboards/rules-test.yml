@@ -204,6 +204,21 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="ChintheServiceLimitNear",node="a",service="s"}', value: 1 }
+  - name: full backends turn clients away in bursts, and at another service only once
+    interval: 1m
+    input_series:
+      - { series: 'chinthe_build_info{cluster="c",node="a"}', values: 1x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="s"}', values: 1x15 }
+      - { series: 'chinthe_backend_connections_limit{cluster="c",node="a",service="s",backend="b"}', values: 20x15 }
+      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="s",reason="no_backend"}', values: 0+48x15 }
+      - { series: 'chinthe_service_up{cluster="c",node="a",service="t"}', values: 1x15 }
+      - { series: 'chinthe_backend_connections_limit{cluster="c",node="a",service="t",backend="b"}', values: 20x15 }
+      - { series: 'chinthe_service_connections_rejected_total{cluster="c",node="a",service="t",reason="no_backend"}', values: 0x4 16x10 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="ChintheBackendsFull",service="s"}', value: 1 }
   - name: a service and a kernel are at their limits
     interval: 1m
     input_series:

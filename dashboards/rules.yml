@@ -384,6 +384,23 @@ groups:
             At the limit new clients have to wait.
           runbook_url: RUNBOOK.md#chinthe-service-limit-near
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
+      - alert: ChintheBackendsFull
+        # Each burst of clients is too short for `ChintheServiceEmpty`.
+        expr: |
+          sum by (cluster, service) (
+            increase(chinthe_service_connections_rejected_total{reason="no_backend"}[2m])
+              and on (cluster, node, service) min_over_time(chinthe_service_up[2m]) == 1
+          ) > 0
+            and on (cluster, service) chinthe_backend_connections_limit
+        for: 3m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backends of a service are full again and again."
+          description: >-
+            Clients of {{ $labels.service }} in {{ $labels.cluster }} have been turned away for minutes, although a backend is up.
+            The backends were at their `max_connections` for longer than `timeout.queue`.
+          runbook_url: RUNBOOK.md#chinthe-backends-full
+          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
 
       # Backends
       - alert: ChintheBackendDown
