@@ -17,7 +17,7 @@ receivers:
 inhibit_rules:
   # The same service
   - source_matchers: [alertname = ChintheServiceEmpty]
-    target_matchers: ['alertname =~ "Chinthe(BackendDown|BackendRefuses|BackendsFull|VipUnreachable|PathFails)"']
+    target_matchers: ['alertname =~ "Chinthe(BackendDown|BackendRefuses|ServiceLimitNear|VipUnreachable|PathFails)"']
     equal: [cluster, service]
   - source_matchers: [alertname = ChintheServiceSilent]
     target_matchers: [alertname = ChintheBackendSilent]

@@ -218,7 +218,7 @@ tests:
       - expr: *firing
         eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="ChintheBackendsFull",service="s"}', value: 1 }
+          - { labels: '{alertname="ChintheServiceLimitNear",node="a",service="s"}', value: 1 }
   - name: a service and a kernel are at their limits
     interval: 1m
     input_series:

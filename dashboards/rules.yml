@@ -369,37 +369,27 @@ groups:
           runbook_url: RUNBOOK.md#chinthe-connection-limit
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
       - alert: ChintheServiceLimitNear
-        # A service without a limit of its own has the node's.
+        # A service without a limit of its own has the node's. The second part finds backends that are full
+        # again and again: each burst of clients is too short for `ChintheServiceEmpty`.
         expr: |
           max by (cluster, node, service) (
             chinthe_service_connections_active
               / (chinthe_service_connections_limit != ignoring (service) group_left () chinthe_proxy_connections_limit)
           ) > 0.8
+            or group by (cluster, node, service) (
+              increase(chinthe_service_connections_rejected_total{reason="no_backend"}[2m]) > 0
+                and increase(chinthe_service_connections_rejected_total{reason="no_backend"}[2m] offset 2m) > 0
+                and on (cluster, node, service) min_over_time(chinthe_service_up[4m]) == 1
+                and on (cluster, service) chinthe_backend_connections_limit
+            )
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: "A service is near its limit of connections."
           description: >-
-            {{ $labels.service }} on {{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its `max_connections`.
-            At the limit new clients have to wait.
+            {{ $labels.service }} on {{ $labels.node }} of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its `max_connections`, or of that of its backends.
+            At the limit new clients have to wait, and full backends turn them away after `timeout.queue`.
           runbook_url: RUNBOOK.md#chinthe-service-limit-near
-          dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
-      - alert: ChintheBackendsFull
-        # Each burst of clients is too short for `ChintheServiceEmpty`.
-        expr: |
-          sum by (cluster, service) (
-            increase(chinthe_service_connections_rejected_total{reason="no_backend"}[2m])
-              and on (cluster, node, service) min_over_time(chinthe_service_up[2m]) == 1
-          ) > 0
-            and on (cluster, service) chinthe_backend_connections_limit
-        for: 3m
-        labels: { severity: warning }
-        annotations:
-          summary: "The backends of a service are full again and again."
-          description: >-
-            Clients of {{ $labels.service }} in {{ $labels.cluster }} have been turned away for minutes, although a backend is up.
-            The backends were at their `max_connections` for longer than `timeout.queue`.
-          runbook_url: RUNBOOK.md#chinthe-backends-full
           dashboard_url: /d/chinthe-service?var-cluster={{ $labels.cluster }}&var-service={{ $labels.service }}
 
       # Backends
