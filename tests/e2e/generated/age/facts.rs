@@ -76,9 +76,13 @@ fn of_api(node: &Node) -> Result<Vec<String>, Box<dyn Error>> {
         // The counter of requests gets a series with the first request for a path.
         let is_history =
             line.starts_with("chinthe_admin_requests_total") || line.contains("node_late");
+        // A takeover has a series for five minutes.
+        let is_takeover =
+            line.starts_with("chinthe_takeover_seconds") && !line.contains("cause=\"none\"");
         if let Some((series, _)) = line.rsplit_once(' ')
             && !line.starts_with('#')
             && !is_history
+            && !is_takeover
         {
             lines.push(format!("series {series}"));
         }
