@@ -26,7 +26,7 @@ pub struct Record {
 /// The main text of a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Text {
-    /// The name of an event of [`VOCABULARY`].
+    /// The name of an event of `event::VOCABULARY`.
     Event(String),
     /// A message that may change with every version.
     Message(String),
