@@ -59,6 +59,8 @@ const VARIABLES: [(&str, &str); 11] = [
 
 fn three(sandbox: Sandbox) -> Result<Lab, LabError> {
     let text = file(&SEEDS, "200ms", &format!("{ADMIN}{COMPAT}{CHECK}"));
+    // Some metrics exist only for a backend with a limit.
+    let text = text.with_options("service.0.backend.0", "max_connections = 1000");
     cluster::with_file(sandbox, text).nodes(3).start()
 }
 
