@@ -73,6 +73,8 @@ pub(crate) struct Limits {
     /// The addresses that mean the same server on all nodes, and that advertisements have room for.
     shared: BTreeSet<EndpointId>,
     has_limit: bool,
+    /// A service of the settings may need accounts. Stored, so that a health result reads no other backend.
+    follows_pools: bool,
     /// When the accounts have to follow a change of the backends.
     list_at: Option<Time>,
     listed_at: Time,
@@ -170,7 +172,7 @@ impl Limits {
     ) {
         if std::mem::take(&mut effects.has_other_pools)
             && self.list_at.is_none()
-            && node.settings.services.iter().any(may_need_accounts)
+            && self.follows_pools
         {
             self.list_at = Some(self.listed_at + COUNT_INTERVAL);
         }
@@ -209,6 +211,7 @@ impl Limits {
     /// Keeps an account for each address of a backend with a limit or with `leastconn`.
     fn list_accounts(&mut self, node: &NodeState, now: Time) {
         self.listed_at = now;
+        self.follows_pools = node.settings.services.iter().any(may_need_accounts);
         let mut before = std::mem::take(&mut self.accounts);
         let mut shared = Vec::new();
         let services = node.configured_services();
