@@ -248,7 +248,7 @@ impl ClusterState {
 
 fn changed_values(entry: &Entry, before: Option<&Entry>) -> BTreeMap<String, String> {
     let mut changed = BTreeMap::new();
-    for (key, value) in &entry.values {
+    for (key, value) in entry.values.iter() {
         if before.and_then(|before| before.values.get(key)) != Some(value) {
             changed.insert(key.clone(), value.clone());
         }
@@ -277,7 +277,8 @@ mod tests {
             live: true,
             values: values
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-                .collect(),
+                .collect::<BTreeMap<_, _>>()
+                .into(),
         };
         Directory {
             members: [("ha2".to_owned(), entry)].into(),

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use chitchat::{ChitchatId, NodeState};
 
@@ -32,8 +33,9 @@ pub struct Entry {
     /// The node has sent heartbeats lately, to this node or to others. A hint that is several
     /// seconds old.
     pub live: bool,
-    /// What the node publishes: at most 256 keys and 160 KiB of printable ASCII.
-    pub values: BTreeMap<String, String>,
+    /// What the node publishes: at most 256 keys and 160 KiB of printable ASCII. Copies of the
+    /// directory share the values.
+    pub values: Arc<BTreeMap<String, String>>,
 }
 
 impl Entry {
@@ -93,8 +95,20 @@ pub(super) fn is_valid_id(id: &ChitchatId) -> bool {
         && id.generation_id <= MAX_GENERATION
 }
 
-/// The valid values of a node, and the number of the others.
-pub(super) fn valid_values(state: &NodeState) -> (BTreeMap<String, String>, u64) {
+/// The valid values of a node, and the number of the others. `before` is the node's entry in the
+/// previous directory.
+pub(super) fn valid_values(
+    state: &NodeState,
+    before: Option<&Entry>,
+) -> (Arc<BTreeMap<String, String>>, u64) {
+    // A change of one member must not copy and check the values of all others again.
+    if let Some(before) = before {
+        let known = before.values.iter();
+        let known = known.map(|(key, value)| (key.as_str(), value.as_str()));
+        if known.eq(state.key_values()) {
+            return (Arc::clone(&before.values), 0);
+        }
+    }
     let mut values = BTreeMap::new();
     let mut size = 0;
     let mut invalid = 0;
@@ -111,7 +125,7 @@ pub(super) fn valid_values(state: &NodeState) -> (BTreeMap<String, String>, u64)
             invalid += 1;
         }
     }
-    (values, invalid)
+    (Arc::new(values), invalid)
 }
 
 #[cfg(test)]

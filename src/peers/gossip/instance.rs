@@ -515,7 +515,8 @@ mod tests {
             values: value
                 .map(|value| ("cfg".to_owned(), value.to_owned()))
                 .into_iter()
-                .collect(),
+                .collect::<BTreeMap<_, _>>()
+                .into(),
         };
         let directory = |entries: &[(&str, Entry)]| Directory {
             members: entries

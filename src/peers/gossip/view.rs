@@ -106,7 +106,7 @@ impl View {
         }
         let mut directory = Directory::default();
         for (id, state) in members {
-            let (values, invalid_values) = valid_values(state);
+            let (values, invalid_values) = valid_values(state, before.members.get(&*id.node_id));
             invalid += invalid_values;
             let address = id.gossip_advertise_addr;
             let generation = id.generation_id;
