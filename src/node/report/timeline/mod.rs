@@ -22,6 +22,9 @@ use chinthe_wire::random;
 
 /// The shortest time between two pushes of this node's events.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);
+/// In a large cluster, the time between two pushes is this much for each peer. So a node receives
+/// at most 50 pushes per second, even if all members have events.
+const PUSH_INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
 /// A message that seems to have been on its way for longer than this is ignored.
 const LONGEST_TRANSIT: SignedDuration = SignedDuration::from_secs(1);
 /// How many messages of peers can wait. A later request repairs the loss of further ones.
@@ -134,15 +137,16 @@ impl Task {
                 }
                 Some(received) = messages.recv() => self.answer(&received),
                 () = sleep_until(may_push_at), if self.replica.has_events_to_push() => {
-                    may_push_at = Instant::now() + PUSH_INTERVAL;
+                    may_push_at = Instant::now() + self.push_interval();
                     self.push();
                 }
                 _ = ticks.tick() => {
                     self.follow_clock();
                     self.own.refill();
                     self.request_events();
-                    let fingerprint = self.replica.fingerprint();
-                    if published.replace(fingerprint) != Some(fingerprint) {
+                    if let Some(fingerprint) = self.replica.next_fingerprint_to_publish()
+                        && published.replace(fingerprint) != Some(fingerprint)
+                    {
                         publish(gossip_keys::events_value(fingerprint));
                     }
                 }
@@ -209,6 +213,11 @@ impl Task {
         let sent_at = wall.checked_add(elapsed).unwrap_or(wall).as_microsecond();
         let bytes = [&sent_at.to_le_bytes(), message].concat();
         self.sender.send(&bytes, recipients);
+    }
+
+    fn push_interval(&self) -> Duration {
+        let peers = self.peers.borrow().len() as u32;
+        PUSH_INTERVAL.max(PUSH_INTERVAL_PER_PEER * peers)
     }
 
     fn push(&mut self) {

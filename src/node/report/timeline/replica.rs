@@ -69,6 +69,11 @@ pub(super) struct Replica {
     /// The fingerprint that each peer had when this node got all its events. Two replicas can differ
     /// for good, if one has dropped an old run.
     fetched: BTreeMap<SocketAddr, u64>,
+    /// This node has sent a request since the last tick. Every peer would reply with the same
+    /// events, so a gap in a push then waits for the next tick.
+    has_requested: bool,
+    /// The replica's fingerprint at the last tick.
+    last_fingerprint: Option<u64>,
 }
 
 impl Replica {
@@ -80,6 +85,8 @@ impl Replica {
             pushed: 0,
             log,
             fetched: BTreeMap::new(),
+            has_requested: false,
+            last_fingerprint: None,
         }
     }
 
@@ -114,6 +121,17 @@ impl Replica {
         hasher.finish()
     }
 
+    /// The fingerprint that gossip should publish after this tick. `None` while events keep
+    /// arriving: each new value makes all members read the gossip state again, and it would be out
+    /// of date on arrival. The first tick always has a value, because peers send events only to
+    /// members that have published one.
+    pub(super) fn next_fingerprint_to_publish(&mut self) -> Option<u64> {
+        let fingerprint = self.fingerprint();
+        let last = self.last_fingerprint.replace(fingerprint);
+        last.is_none_or(|last| last == fingerprint)
+            .then_some(fingerprint)
+    }
+
     pub(super) fn has_events_to_push(&self) -> bool {
         self.pushed < self.sequence
     }
@@ -138,6 +156,7 @@ impl Replica {
         peers: &[Peer],
         random: usize,
     ) -> Option<(SocketAddr, Vec<u8>)> {
+        self.has_requested = false;
         self.fetched
             .retain(|address, _| peers.iter().any(|peer| peer.address == *address));
         let own = self.fingerprint();
@@ -153,7 +172,8 @@ impl Replica {
         Some((peer.address, self.request()))
     }
 
-    fn request(&self) -> Vec<u8> {
+    fn request(&mut self) -> Vec<u8> {
+        self.has_requested = true;
         encode(&Message::Request(self.log.versions()))
     }
 
@@ -172,7 +192,7 @@ impl Replica {
                 let last = self.log.versions().get(&run).copied().unwrap_or(0);
                 // An earlier push is missing. The version vector can't describe a gap.
                 if first > last.saturating_add(1) {
-                    return Some(self.request());
+                    return (!self.has_requested).then(|| self.request());
                 }
                 self.add_foreign(records);
                 None

@@ -150,6 +150,43 @@ fn a_restarted_node_gets_the_history_of_a_dead_node_and_its_own_in_one_round() {
 }
 
 #[test]
+fn a_node_that_has_missed_a_push_of_every_member_requests_the_events_once() {
+    let mut cluster = Cluster::new(chinthe_config::MAX_NODES);
+    cluster.nodes[0].is_running = false;
+    for index in 1..64 {
+        cluster.emit(index, "member.joined", 1);
+    }
+    let mut requests = 0;
+    for index in 1..64 {
+        cluster.emit(index, "member.joined", 2);
+        let sender = &mut cluster.nodes[index].replica;
+        sender.pushed -= 1;
+        let push = sender.next_push();
+        let late = &mut cluster.nodes[0].replica;
+        let answer = late.receive(address(index), &push, SignedDuration::ZERO, time(NOW));
+        requests += usize::from(answer.is_some());
+    }
+    assert_eq!(requests, 1);
+    cluster.nodes[0].is_running = true;
+    cluster.settle();
+    assert_eq!(cluster.names(0).len(), 126);
+}
+
+#[test]
+fn a_node_publishes_its_first_fingerprint_and_then_none_until_the_events_pause() {
+    let mut cluster = Cluster::new(2);
+    let mut published = Vec::new();
+    for has_event in [true, true, true, false] {
+        if has_event {
+            cluster.emit(1, "check.down", 1);
+        }
+        let fingerprint = cluster.nodes[0].replica.next_fingerprint_to_publish();
+        published.push(fingerprint.is_some());
+    }
+    assert_eq!(published, [true, false, false, true]);
+}
+
+#[test]
 fn wrong_clocks_do_not_change_the_order_on_any_node() {
     let mut cluster = Cluster::new(4);
     for (node, hours) in cluster.nodes.iter_mut().zip([1, -1, 0, 5]) {
