@@ -36,7 +36,7 @@
 //! | `event` | the inputs and outputs |
 //! | `services` | backends and checks, and which backends get clients |
 //! | `election` | the rules that keep a VIP on one node at most |
-//! | `node` | what all VIPs share, and whether this node may hold any |
+//! | `local` | what all VIPs share, and whether this node may hold any |
 //! | `policy` | which node should hold a VIP (`policy/POLICY.md`) |
 //! | `vip` | the state machine of one VIP on this node (`vip/STATES.md`), and its ring |
 //! | `limits` | this node's share of each backend's `max_connections` |
@@ -56,7 +56,7 @@ mod services;
 
 mod election;
 
-mod node;
+mod local;
 
 mod policy;
 

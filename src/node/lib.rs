@@ -26,7 +26,7 @@ pub mod trial;
 
 mod services;
 
-mod report;
+mod observe;
 
 mod background;
 

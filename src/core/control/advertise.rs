@@ -13,11 +13,11 @@ use std::time::Duration;
 use crate::event::{Effects, Output};
 use crate::guard::VipOrder;
 use crate::limits::Limits;
+use crate::local::NodeState;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{
     Advertisement, Extension, Incarnation, ListenerState, Listeners, Time, VipState, wildcard,
 };
-use crate::node::NodeState;
 use crate::vip::VipInstance;
 
 /// A backup sends its advertisement right after the holder's. This is how much longer than an

@@ -33,6 +33,7 @@ use crate::election::{self, Election, Outbox};
 use crate::event::{Effects, Input, Output};
 use crate::guard::{GuardVip, Inherited, VipOrder};
 use crate::limits::{LimitUse, Limits};
+use crate::local::{Context, NodeState, Streak};
 use crate::members::{Member, MemberState, Members, Roster};
 use crate::model::timing::Timing;
 use crate::model::{
@@ -40,7 +41,6 @@ use crate::model::{
     Indicator, LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason,
     ServiceId, Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
 };
-use crate::node::{Context, NodeState, Streak};
 use crate::paths;
 use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
 use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};

@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::local::NodeState;
 use crate::members::NodeRecord;
 use crate::model::{MemberId, Override, OverrideTarget, Stamp, Time};
-use crate::node::NodeState;
 use crate::vip::VipInstance;
 
 /// An override can arrive before the advertisements of the nodes that have its target. So an override

@@ -15,12 +15,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use crate::election::Rank;
+use crate::local::Context;
 use crate::members::Member;
 use crate::model::{
     Abilities, Cause, Holder, ListenerState, MemberId, PathCheckSettings, PortId, ServiceSettings,
     Time, VipState,
 };
-use crate::node::Context;
 use crate::paths::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
 use crate::services::{Backend, Service};
 use crate::vip::VipInstance;

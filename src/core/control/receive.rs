@@ -6,12 +6,12 @@ use super::Core;
 use super::advertise::may_beacon;
 use crate::election;
 use crate::event::{Claimant, Output};
+use crate::local::NodeState;
 use crate::members::{Member, News, RESPONSIVE_INTERVALS};
 use crate::model::{
     Advertisement, Grant, Incarnation, MemberId, Message, Resignation, Time, VipId, VipState,
     VoteRequest,
 };
-use crate::node::NodeState;
 use crate::vip::VipInstance;
 
 impl Core {

@@ -15,9 +15,9 @@ use crate::election::Election;
 use crate::election::quorum::{Quorum, SavedVotes};
 use crate::event::{Input, Output};
 use crate::limits::{Limits, SavedLimits};
+use crate::local::{Files, Readiness};
 use crate::members::{Losses, Roster};
 use crate::model::{MemberId, Settings, Time, VipId};
-use crate::node::{Files, Readiness};
 use crate::services::Services;
 use crate::vip::SavedVip;
 

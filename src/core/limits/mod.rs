@@ -38,12 +38,12 @@ pub use self::daemons::{
 
 use self::account::{Account, Peer, Role};
 use crate::event::{Effects, Output};
+use crate::local::{Context, NodeState};
 use crate::members::Advertising;
 use crate::model::{
     BackendLoads, BackendShare, BackendShares, Balance, EndpointId, LoadReports, MemberId,
     ServiceId, ServiceSettings, Time, VipState,
 };
-use crate::node::{Context, NodeState};
 use crate::services::{Backend, Endpoint};
 use crate::vip::VipInstance;
 

@@ -20,12 +20,12 @@ use super::priority::{
 use super::standings::{Lead, Standing};
 use crate::election::{self, Own, Rank};
 use crate::event::Output;
+use crate::local::{Context, Sample};
 use crate::members::{Advertising, Member};
 use crate::model::{
     ADDRESS_OWNER, Cause, Fitness, Indicator, LinkState, Mac, MemberId, Placement, Stamp, Time,
     Tracked, VipId, VipSettings, VipState, hash,
 };
-use crate::node::{Context, Sample};
 
 /// How long after a `move` a hand-over counts as ordered. A later one is an ordinary return.
 const COMMAND_TIME: Duration = Duration::from_secs(10);

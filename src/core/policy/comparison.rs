@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::faults::VipIndicators;
 use super::priority::contribution;
+use crate::local::{Context, REPETITION_TIME, Streak};
 use crate::members::Member;
 use crate::model::{Indicator, Verdict, VipSettings};
-use crate::node::{Context, REPETITION_TIME, Streak};
 use crate::services::CheckResult;
 
 /// How long a service has to fail on this node and pass on an unsteady one.

@@ -7,11 +7,11 @@ use super::candidate::Candidate;
 use super::comparison::{Comparison, Failures};
 use super::standings::Lead;
 use crate::election::Rank;
+use crate::local::Context;
 use crate::members::Advertising;
 use crate::model::{
     ADDRESS_OWNER, Cause, HandOverRefusal, Holder, MemberId, Reason, Time, VipState,
 };
-use crate::node::Context;
 
 /// What the holder of a VIP does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

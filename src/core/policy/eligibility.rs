@@ -5,9 +5,9 @@ use std::time::Duration;
 use super::candidate::Candidate;
 use super::priority::{Candidacy, Contribution};
 use crate::guard::count_recent;
+use crate::local::Context;
 use crate::members::Advertising;
 use crate::model::{AdminState, Cause, Indicator, LinkState, Reason, Time, Tracked, Verdict};
-use crate::node::Context;
 use crate::services::Service;
 
 /// How long a node isn't eligible after the kernel has refused the address, or another program has

@@ -5,11 +5,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::local::{Context, Streak};
 use crate::members::Member;
 use crate::model::{
     Indicator, IndicatorId, PortId, ServiceId, ServiceSettings, Tracked, VipId, VipSettings,
 };
-use crate::node::{Context, Streak};
 use crate::paths::own_port;
 
 /// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port

@@ -12,8 +12,8 @@
 use std::collections::BTreeMap;
 
 use super::candidate::{Candidate, Group};
+use crate::local::Context;
 use crate::model::{Cause, LinkState, MemberId, VipId};
-use crate::node::Context;
 
 /// Combines the states of the VIPs of each group, and stores the result in each of them. Each VIP
 /// comes with its present holder.

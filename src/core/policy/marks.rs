@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::faults::VipIndicators;
 use super::ports::PortState;
+use crate::local::Context;
 use crate::model::{PortId, ServiceId};
-use crate::node::Context;
 
 /// The ports that fail in this node's hold, or did so at the end of its last one, each with its
 /// latest state.

@@ -13,8 +13,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::event::Output;
+use crate::local::Context;
 use crate::model::{ProbeMethod, Time, VipSettings};
-use crate::node::Context;
 
 /// How long another node has to reach a neighbour while this node reaches none, before this node
 /// yields. A node still reports a neighbour for almost this long after its last packet, so a

@@ -12,11 +12,11 @@ use super::marks::Marks;
 use super::ports::{self, GRACE, PortState, ThroughVip};
 use super::program_start::ProgramStart;
 use crate::election;
+use crate::local::{Context, Sample};
 use crate::model::{
     Holder, Indicator, IndicatorId, ListenerState, MemberId, Time, Verdict, VipId, VipSettings,
     wildcard,
 };
-use crate::node::{Context, Sample};
 use crate::paths::HoldResult;
 
 /// The holder's grace with `notify` or a route. A repeated command may repair the path, and a router

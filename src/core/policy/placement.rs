@@ -8,9 +8,9 @@
 use super::candidate::{Candidate, position};
 use super::standings::Lead;
 use crate::election::Election;
+use crate::local::Context;
 use crate::members::Member;
 use crate::model::{MemberId, VipId, VipState};
-use crate::node::Context;
 
 /// A VIP with `placement = "spread"`: this node's candidacy for it, and its election.
 pub(crate) struct Spread<'a> {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::faults::{Port, SETTLING_TIME};
+use crate::local::{Context, Sample};
 use crate::model::{Abilities, Indicator, ListenerState, Listeners, VipSettings};
-use crate::node::{Context, Sample};
 
 /// How long a port has to fail before that counts. Meanwhile the nodes check each other's ports again.
 pub(super) const GRACE: Duration = Duration::from_millis(500);

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::faults::VipIndicators;
 use super::ports::PortState;
+use crate::local::Context;
 use crate::model::{Time, VipId};
-use crate::node::Context;
 
 /// How long the path checks can still report a failure after a program has begun to listen.
 const OUTDATED_CHECKS_TIME: Duration = Duration::from_secs(2);

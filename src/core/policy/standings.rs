@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use super::candidate::Candidate;
 use crate::election::Rank;
+use crate::local::Context;
 use crate::members::Advertising;
 use crate::model::{ADDRESS_OWNER, Cause, MemberId, Placement, Reason, Time};
-use crate::node::Context;
 
 /// A candidate's place in the order beside the holder, and since when it has had that place.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

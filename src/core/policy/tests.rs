@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use super::{Candidate, Decision, VipIndicators, decide};
 use crate::event::Effects;
+use crate::local::NodeState;
 use crate::model::*;
-use crate::node::NodeState;
 use crate::paths::{Clients, OwnRole};
 use crate::services::CheckRun;
 

@@ -26,13 +26,13 @@ use crate::election::quorum::{Intent, Quorum};
 use crate::election::{self, Election, ElectionAction, SavedElection, Situation};
 use crate::event::{Claimant, Output};
 use crate::guard::{Reset, Ring, Shares, VipOrder, VipReport};
+use crate::local::{Context, Sample};
 use crate::members::suspect_after;
 use crate::model::timing::LONGEST_SLEEP;
 use crate::model::{
     Cause, HandOverRefusal, Holder, Indicator, LinkState, Mac, MemberId, Message, Resignation,
     Time, Verdict, VipAdvertisement, VipId, VipSettings, VipState,
 };
-use crate::node::{Context, Sample};
 use crate::policy::{self, Candidacy, Candidate, Decision, SavedCandidate};
 
 /// Each VIP is decided at least this often, even without news.

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use super::resets::{Cuts, Resets};
 use crate::event::Output;
 use crate::guard::Reset;
+use crate::local::Context;
 use crate::model::timing::ARP_CONVERGENCE;
 use crate::model::{Cause, MemberId, ServiceId, Time, Tracked, VipSettings, Weight};
-use crate::node::Context;
 use crate::policy::Contribution;
 
 /// How long a node keeps the addresses at least after it has cut connections, so that the resets

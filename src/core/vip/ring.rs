@@ -30,10 +30,10 @@ use serde::{Deserialize, Serialize};
 use crate::election::Rank;
 use crate::event::Output;
 use crate::guard::{Reached, Ring, Shares, VipOrder};
+use crate::local::Context;
 use crate::members::Advertising;
 use crate::model::timing::HOLD_RENEWAL;
 use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSettings};
-use crate::node::Context;
 use crate::policy::ShareRank;
 
 /// When a member of the ring has been silent for this many of its intervals, the ring is *in

@@ -26,7 +26,7 @@ use crate::background::cluster_reload::ClusterReload;
 use crate::background::inbox::{InboxSender, Notification};
 use crate::background::reload::{Checks, Reloads};
 use crate::cluster::reload_messages::Requests;
-use crate::report::observer::Observer;
+use crate::observe::observer::Observer;
 use crate::trial::Tolerance;
 use crate::upgrade::{Requester, StartReason};
 use chinthe_config::{Config, Endpoint};

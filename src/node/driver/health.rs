@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::report::Reporter;
+use crate::observe::Reporter;
 use crate::setup::Node;
 use chinthe_config::{self as config, Config, Transport};
 use chinthe_core::notify::{Repetition, Schedule};

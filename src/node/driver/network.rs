@@ -14,7 +14,7 @@ use crate::cluster::gossip_keys::{self, Clocks, milliseconds_ahead, wall_clock};
 use crate::cluster::reload_messages::Requests;
 use crate::cluster::roster::own_admin_address;
 use crate::cluster::state::ClusterState;
-use crate::report::Reporter;
+use crate::observe::Reporter;
 use crate::services::forwarding::Forwarding;
 use crate::setup::Node;
 use chinthe_config::identity::{self, ThisHost};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::cluster::gossip_keys::wall_clock;
-use crate::report::describe_faults;
+use crate::observe::describe_faults;
 use crate::setup::Node;
 use chinthe_config::{Vip, did_you_mean};
 use chinthe_core::{
@@ -286,7 +286,7 @@ mod tests {
         let target = check(&core, &node, &request).map_err(|refusal| refusal.to_string())?;
         let entry = entry(&core, &node, &request.settings[0], None, Time::ZERO);
         core.handle(chinthe_core::Input::Override { target, entry }, Time::ZERO);
-        Ok(crate::report::snapshot::overrides(
+        Ok(crate::observe::snapshot::overrides(
             &core,
             &node.identity,
             Time::ZERO,

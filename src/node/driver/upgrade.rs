@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::Driver;
 use super::network::SavedNetwork;
 use crate::guard_supervisor::SavedGuard;
-use crate::report::SavedReport;
+use crate::observe::SavedReport;
 use crate::setup::listeners::Opened;
 use crate::setup::ports::Ports;
 use crate::setup::validation::Running;

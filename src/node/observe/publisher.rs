@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 
-use crate::report::snapshot::Snapshot;
+use crate::observe::snapshot::Snapshot;
 use chinthe_core::{Core, Incarnation, MemberId, MemberState, Time};
 use chinthe_report::telemetry::{Event, Metrics};
 

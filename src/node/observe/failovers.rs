@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::report::snapshot::member_name;
+use crate::observe::snapshot::member_name;
 use chinthe_config::{Config, Identity};
 use chinthe_core::{Core, MemberId, MemberState, Time, Transition, VipId, VipInstance, VipState};
 use chinthe_proxy::{ConnectWatch, Proxy};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::report::snapshot::VipFacts;
+use crate::observe::snapshot::VipFacts;
 use crate::setup::{Node, example};
 use chinthe_core::{
     Advertisement, CheckFailure, CommandFailure, Incarnation, Input, LastLines, LastSeen,
@@ -92,7 +92,7 @@ impl Pair {
                 digest: config::hex(&[0; 8]),
             },
             cluster: crate::cluster::state::ClusterState::default(),
-            incidents: crate::report::incidents::Incidents::default(),
+            incidents: crate::observe::incidents::Incidents::default(),
             vips: [(vip, facts)].into(),
             problems: Vec::new(),
             forwarding: None,
@@ -1031,7 +1031,7 @@ fn a_port_is_closed_only_if_all_nodes_that_check_it_say_so() {
     let config = &pair.own.node.config;
     let outage = |problems: &[(&str, &Problem)]| {
         let mut status = status.clone();
-        crate::report::outages::judge(&mut status, config, problems);
+        crate::observe::outages::judge(&mut status, config, problems);
         status.services[0].outage
     };
     for (error, expected) in [
@@ -1143,7 +1143,7 @@ fn an_outage_counts_each_vip_of_the_service_and_no_other_vip_node_or_service() {
             }],
             ..Status::default()
         };
-        crate::report::outages::judge(&mut status, &config, problems);
+        crate::observe::outages::judge(&mut status, &config, problems);
         status.services[0].outage
     };
     let problems = |service: &str| {
