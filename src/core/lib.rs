@@ -40,7 +40,12 @@
 //! | `policy` | which node should hold a VIP (`policy/POLICY.md`) |
 //! | `vip` | the state machine of one VIP on this node (`vip/STATES.md`), and its ring |
 //! | `limits` | this node's share of each backend's `max_connections` |
-//! | `control` | [`Core`], the steps of a round, the supervision of guard and forwarder, `notify`, the state for a new daemon |
+//! | `path_check_plan` | which path checks this node runs, and how often |
+//! | `waiting_clients` | the resets for the clients of a dead node |
+//! | `orphaned_overrides` | the end of operator overrides whose backend, service, VIP or node is gone |
+//! | `reload_outlook` | whether a reload would cause an outage |
+//! | `forwarder_watchdog` | when a forwarder without heartbeats counts as hung |
+//! | `control` | [`Core`], the steps of a round, the supervision of the guard, `notify`, the state for a new daemon |
 
 mod model;
 
@@ -64,11 +69,19 @@ mod vip;
 
 pub mod limits;
 
+mod path_check_plan;
+
+mod waiting_clients;
+
+mod orphaned_overrides;
+
+mod reload_outlook;
+
+pub mod forwarder_watchdog;
+
 mod control;
 
-pub use self::control::{
-    Core, Outlook, SavedState, ideal_answer, notify, round, supervisor, watch,
-};
+pub use self::control::{Core, SavedState, ideal_answer, notify, round, supervisor};
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, InputKind, MemberGossip, Output, Transfers};
@@ -78,6 +91,7 @@ pub use self::members::{
 };
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};
+pub use self::reload_outlook::Outlook;
 pub use self::services::{
     Backend, CheckResult, Endpoint, EndpointState, Health, Pool, PoolTarget, Pools, Reach, Service,
 };

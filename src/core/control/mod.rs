@@ -4,15 +4,10 @@ mod advertise;
 mod agenda;
 mod ideal_guard;
 pub mod notify;
-mod orphans;
-mod outlook;
-mod path_plan;
 mod receive;
 pub mod round;
 mod saved;
 pub mod supervisor;
-mod waiting_clients;
-pub mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -20,14 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::ideal_guard::ideal_answer;
-pub use self::outlook::Outlook;
 pub use self::saved::SavedState;
 
 use self::advertise::Advertiser;
 use self::agenda::{Agenda, Decided};
-use self::orphans::{ARRIVAL_DELAY, Orphans};
-use self::path_plan::PathPlan;
-use self::waiting_clients::WaitingClients;
 use crate::election::quorum::Quorum;
 use crate::election::{self, Election, Outbox};
 use crate::event::{Effects, Input, Output};
@@ -41,10 +32,13 @@ use crate::model::{
     Indicator, LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason,
     ServiceId, Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
 };
+use crate::orphaned_overrides::{ARRIVAL_DELAY, Orphans};
+use crate::path_check_plan::PathPlan;
 use crate::paths;
 use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
 use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};
 use crate::vip::VipInstance;
+use crate::waiting_clients::WaitingClients;
 
 /// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
 /// and carries out the outputs.
@@ -709,7 +703,7 @@ impl Core {
         let Some(checks) = self.path_plan.update(&self.vips, revision, &context) else {
             return;
         };
-        let own = path_plan::own_role(&self.vips, &context);
+        let own = crate::path_check_plan::own_role(&self.vips, &context);
         let NodeState { paths, members, .. } = &mut self.node;
         let changed_checks = paths.replace_checks(checks, self.path_plan.has_repair);
         if paths.evaluate(own, members, now) {
@@ -1224,7 +1218,7 @@ impl Core {
 
     /// Whether this node's file has the backend or VIP of an override, or its roster the node.
     pub fn has_target(&self, target: &OverrideTarget) -> bool {
-        orphans::has_target(&self.node, &self.vips, target)
+        crate::orphaned_overrides::has_target(&self.node, &self.vips, target)
     }
 
     /// The stamps of the overrides in force whose target this node doesn't have.

@@ -1,6 +1,6 @@
 //! Path checks: a node connects to a service as a client does.
 //!
-//! `control/path_plan.rs` chooses the checks, the driver runs them, and `results` derives what their
+//! `path_check_plan.rs` chooses the checks, the driver runs them, and `results` derives what their
 //! outcomes mean.
 
 mod results;

@@ -13,7 +13,7 @@ use crate::setup::is_held_here;
 use crate::upgrade::{Purpose, Sockets};
 use chinthe_config::identity::{Host, ThisHost};
 use chinthe_config::{Config, Failure, Service};
-use chinthe_core::watch::Watch;
+use chinthe_core::forwarder_watchdog::Watch;
 use chinthe_core::{self as core, BackendId, Core, Endpoint, Input, ServiceId, Time, Transfers};
 use chinthe_privileged::forwarding::{
     Admission, Count, DesiredState, DroppingChain, ForwardFirewall, Forwarder, ForwarderReport,

@@ -1,5 +1,5 @@
 //! The guard's part in the resets for the clients of a dead node: it lists this node's connections,
-//! and sends a SYN-ACK to the clients of another node. `core/control/waiting_clients.rs` describes
+//! and sends a SYN-ACK to the clients of another node. `core/waiting_clients.rs` describes
 //! the mechanism.
 
 use std::collections::BTreeMap;

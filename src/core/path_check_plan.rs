@@ -45,7 +45,7 @@ const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that is kept from one plan of the path checks to the next.
 #[derive(Debug, Clone, Default)]
-pub(super) struct PathPlan {
+pub(crate) struct PathPlan {
     /// Increases when checks through a VIP begin to fail, and when a port closes later while they
     /// fail. That restarts the checks of the nodes' own addresses; see [`Way::Node`].
     round: u64,
@@ -54,7 +54,7 @@ pub(super) struct PathPlan {
     /// The closed ports at the own addresses of all nodes.
     closed_ports: usize,
     /// One of these has just opened. The repair may be that of all nodes, so failed checks run again.
-    pub(super) has_repair: bool,
+    pub(crate) has_repair: bool,
     planned_at: Time,
     /// The core's revision when the last plan was made.
     revision: u64,
@@ -62,7 +62,7 @@ pub(super) struct PathPlan {
 
 impl PathPlan {
     /// Plans the path checks for the present holders. Returns `None` if no new plan is due.
-    pub(super) fn update(
+    pub(crate) fn update(
         &mut self,
         vips: &[VipInstance],
         revision: u64,
@@ -128,7 +128,7 @@ fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
 }
 
 /// The facts about this node's configuration and state that the evaluation of path checks needs.
-pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
+pub(crate) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
     let own_addresses = [
         Some(context.node.settings.address),
         context.node.paths.host.other_address,

@@ -17,13 +17,13 @@ use crate::vip::VipInstance;
 
 /// An override can arrive before the advertisements of the nodes that have its target. So an override
 /// that no reload of this node has orphaned lasts at least this long.
-pub(super) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
+pub(crate) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Orphans {
+pub(crate) struct Orphans {
     own: BTreeMap<Stamp, Orphan>,
     /// The overrides that are orphaned on each member.
-    pub(super) reported: BTreeMap<MemberId, BTreeSet<Stamp>>,
+    pub(crate) reported: BTreeMap<MemberId, BTreeSet<Stamp>>,
 }
 
 #[derive(Debug, Clone)]
@@ -36,13 +36,13 @@ struct Orphan {
 }
 
 impl Orphans {
-    pub(super) fn stamps(&self) -> impl Iterator<Item = Stamp> {
+    pub(crate) fn stamps(&self) -> impl Iterator<Item = Stamp> {
         self.own.keys().copied()
     }
 
     /// Finds the orphans after a change of the overrides, the file or the roster. New ones last until
     /// `earliest_end` at least.
-    pub(super) fn find(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
+    pub(crate) fn find(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
         self.reported
             .retain(|id, _| node.members.get(*id).is_some());
         let mut before = std::mem::take(&mut self.own);
@@ -61,7 +61,7 @@ impl Orphans {
     }
 
     /// Returns the overrides that end those whose target no node has.
-    pub(super) fn find_ends(
+    pub(crate) fn find_ends(
         &mut self,
         node: &NodeState,
         now: Time,
@@ -101,7 +101,7 @@ fn is_larger_side(node: &NodeState, now: Time) -> bool {
 }
 
 /// Whether this node's file has the backend or VIP, or its roster the node.
-pub(super) fn has_target(node: &NodeState, vips: &[VipInstance], target: &OverrideTarget) -> bool {
+pub(crate) fn has_target(node: &NodeState, vips: &[VipInstance], target: &OverrideTarget) -> bool {
     let settings = &node.settings;
     let enabled = settings.services.iter().flat_map(|service| {
         service

@@ -43,11 +43,11 @@ const BURST_PAUSE: Duration = Duration::from_millis(20);
 
 /// The connections of the other nodes. They need at most 5 MB for each node.
 #[derive(Debug, Clone, Default)]
-pub(super) struct WaitingClients {
+pub(crate) struct WaitingClients {
     /// The lists of each member, the oldest first.
     lists: BTreeMap<MemberId, VecDeque<StoredList>>,
     /// When the next burst may be sent, if lists of a dead node are left.
-    pub(super) deadline: Option<Time>,
+    pub(crate) deadline: Option<Time>,
 }
 
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ struct StoredList {
 
 impl WaitingClients {
     /// Stores a member's list. If the member has too many, the oldest one is dropped.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         from: MemberId,
         incarnation: Incarnation,
@@ -100,7 +100,7 @@ impl WaitingClients {
 
     /// The lists whose clients get a SYN-ACK now. `resets` tells whether this node holds a VIP, and
     /// its kernel answers the packets of unknown connections with a reset.
-    pub(super) fn take_due(
+    pub(crate) fn take_due(
         &mut self,
         members: &Members,
         resets: impl Fn(VipId) -> bool,
