@@ -14,7 +14,7 @@ use crate::model::{
     Resignation, ResolvedAddress, ServiceId, Stamp, Time, Transition, Verdict, VerdictChange,
     VipId,
 };
-use crate::paths;
+use crate::path_checks;
 
 /// An event for the core. Ids that the settings don't have are ignored: a reload may have removed
 /// them.
@@ -204,14 +204,14 @@ pub enum Input {
     /// A new result of the path check that has this number in [`Output::CheckPaths`].
     PathChecked {
         number: u64,
-        outcome: paths::Outcome,
+        outcome: path_checks::Outcome,
     },
     /// The state of this machine's routes and of its conntrack table. It arrives about once a
     /// second.
-    Host(paths::Host),
+    Host(path_checks::Host),
     /// The proxy's report about its clients. It arrives about once a second, and in each round
     /// while a path check fails.
-    Clients(paths::Clients),
+    Clients(path_checks::Clients),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its
     /// address is in use. Ignored if a member holds or claims it.
     Adopt(VipId),
@@ -327,7 +327,7 @@ pub enum Output {
     ResetClients(ConnectionList),
     /// Run exactly these path checks from now on. A running check whose number is in the map
     /// continues undisturbed.
-    CheckPaths(BTreeMap<u64, paths::Check>),
+    CheckPaths(BTreeMap<u64, path_checks::Check>),
     /// The guard should try to reach this machine on a VIP's network, because another node reaches
     /// it.
     TryNeighbour { vip: VipId, address: IpAddr },

@@ -32,7 +32,7 @@
 //! | `model` | the data that all parts share: ids, times, settings, messages, overrides, causes and reasons |
 //! | `guard` | the decisions of the guard process: addresses, fence, and its checks of the network |
 //! | `members` | the roster of the other nodes, and their latest advertisements |
-//! | `paths` | path checks, and what their results mean |
+//! | `path_checks` | path checks, and what their results mean |
 //! | `event` | the inputs and outputs |
 //! | `services` | backends and checks, and which backends get clients |
 //! | `election` | the rules that keep a VIP on one node at most |
@@ -53,7 +53,7 @@ pub mod guard;
 
 mod members;
 
-pub mod paths;
+pub mod path_checks;
 
 mod event;
 

@@ -21,7 +21,7 @@ use crate::model::{
     Abilities, Cause, Holder, ListenerState, MemberId, PathCheckSettings, PortId, ServiceSettings,
     Time, VipState,
 };
-use crate::paths::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
+use crate::path_checks::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
 use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use strum::VariantArray;
 
-use chinthe_core::paths::{Clients, Host, Outcome};
+use chinthe_core::path_checks::{Clients, Host, Outcome};
 use chinthe_core::{
     CheckFailure, CheckId, Core, FailureKind, Incarnation, Input, InputKind, LinkState,
     MemberGossip, MemberId, Message, Output, OverrideTarget, ResolvedAddress, Time, ideal_answer,

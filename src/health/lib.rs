@@ -39,12 +39,12 @@ pub use self::tasks::HealthReport;
 pub use self::tasks::backends::HealthCheckResult;
 pub use self::tasks::names::LookupResult;
 pub use self::tasks::notify::{Commands, NotifyFailure, StateChange};
-pub use self::tasks::paths::{PathCheck, PathOutcome, PathSource};
+pub use self::tasks::path_checks::{PathCheck, PathOutcome, PathSource};
 pub use self::tasks::service_records::look_up_blocking;
 pub use self::transport::tls::read_client_certificates;
 
 use self::tasks::backends::{BackendCheck, CheckedBackend, Down};
-use self::tasks::{Reporter, Task, backends, notify, paths, tracked};
+use self::tasks::{Reporter, Task, backends, notify, path_checks, tracked};
 use chinthe_config::{Check, Service};
 use chinthe_core::{BackendId, CheckId};
 
@@ -164,7 +164,7 @@ async fn run(mut orders: UnboundedReceiver<Order>, report: Reporter) {
     let mut backends: BTreeMap<BackendId, BackendCheck> = BTreeMap::new();
     let mut commands: BTreeMap<CheckId, (Check, Arc<Notify>, Task)> = BTreeMap::new();
     let mut notifier = notify::Notifier::default();
-    let mut paths = paths::PathChecks::new();
+    let mut paths = path_checks::PathChecks::new();
     while let Some(order) = orders.recv().await {
         match order {
             Order::Replace {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, VipOrder};
-use chinthe_core::paths::{Outcome, Way};
+use chinthe_core::path_checks::{Outcome, Way};
 use chinthe_core::{Advertisement, Input, MemberId, Message, Output, VipState};
 
 use crate::machine::vip_index;

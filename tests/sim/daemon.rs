@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, Report, VipOrder};
-use chinthe_core::paths::{Check, Outcome};
+use chinthe_core::path_checks::{Check, Outcome};
 use chinthe_core::round::{Round, RoundStep};
 use chinthe_core::supervisor::{Supervisor, SupervisorAction};
 use chinthe_core::{Core, Input, Message, Output, Time, VipId, VipState};

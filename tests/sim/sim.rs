@@ -14,7 +14,7 @@
 //!   placements.
 //! * Other scripted tests: `vectors` (who holds the VIP, with the clusters of `cluster`),
 //!   `addresses` (reloads that move them), `takeover` (how long it takes), `scale` (up to 64
-//!   nodes), `overload` (late daemons), `splits` (partly broken networks), `paths` (holders that
+//!   nodes), `overload` (late daemons), `splits` (partly broken networks), `path_checks` (holders that
 //!   clients don't reach), `ring` (where packets are passed on), `voters` (restarts with a
 //!   majority), and `firewall` (nodes without communication). `replication` adds forwarders and
 //!   connections to a cluster.
@@ -45,7 +45,7 @@ mod machine;
 mod network;
 mod next_steps;
 mod overload;
-mod paths;
+mod path_checks;
 mod policy;
 mod random;
 mod replication;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chinthe_core::guard::{self, GuardVip, Inherited, Report};
-use chinthe_core::paths::Host;
+use chinthe_core::path_checks::Host;
 use chinthe_core::timing::Timing;
 use chinthe_core::{Core, Input, Message, ProbeMethod, Resignation, Time, VipId, VipInstance};
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use chinthe_core::paths::addresses_at;
+use chinthe_core::path_checks::addresses_at;
 use chinthe_core::{CheckId, Contribution, ServiceId, Tracked, Weight};
 
 use super::admin::Admin;

@@ -32,9 +32,9 @@ use crate::model::{
     Indicator, LinkState, Mac, MemberId, Message, OverrideTarget, Overrides, Placement, Reason,
     ServiceId, Settings, Stamp, Time, Tracked, Verdict, VipAdvertisement, VipId, VipState, hash,
 };
-use crate::orphaned_overrides::{ARRIVAL_DELAY, Orphans};
-use crate::path_check_plan::PathPlan;
-use crate::paths;
+use crate::orphaned_overrides::{self, ARRIVAL_DELAY, Orphans};
+use crate::path_check_plan::{self, PathPlan};
+use crate::path_checks;
 use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placement};
 use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};
 use crate::vip::VipInstance;
@@ -703,7 +703,7 @@ impl Core {
         let Some(checks) = self.path_plan.update(&self.vips, revision, &context) else {
             return;
         };
-        let own = crate::path_check_plan::own_role(&self.vips, &context);
+        let own = path_check_plan::own_role(&self.vips, &context);
         let NodeState { paths, members, .. } = &mut self.node;
         let changed_checks = paths.replace_checks(checks, self.path_plan.has_repair);
         if paths.evaluate(own, members, now) {
@@ -935,7 +935,7 @@ impl Core {
     }
 
     /// This node's path checks.
-    pub fn paths(&self) -> &paths::Paths {
+    pub fn paths(&self) -> &path_checks::Paths {
         &self.node.paths
     }
 
@@ -1218,7 +1218,7 @@ impl Core {
 
     /// Whether this node's file has the backend or VIP of an override, or its roster the node.
     pub fn has_target(&self, target: &OverrideTarget) -> bool {
-        crate::orphaned_overrides::has_target(&self.node, &self.vips, target)
+        orphaned_overrides::has_target(&self.node, &self.vips, target)
     }
 
     /// The stamps of the overrides in force whose target this node doesn't have.

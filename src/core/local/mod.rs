@@ -23,7 +23,7 @@ use crate::model::{
     AdminState, LoadReports, MemberId, Overrides, Resignation, ServiceSettings, Settings, Time,
     VipSettings,
 };
-use crate::paths::Paths;
+use crate::path_checks::Paths;
 use crate::services::{Peers, Service, Services};
 
 /// The longest time that a stopping node waits for connections to end.

@@ -12,7 +12,7 @@ use super::back_off::BackOff;
 use super::comparison::Comparison;
 use super::faults::{SETTLING_TIME, VipIndicators};
 use super::neighbours::Neighbours;
-use super::path::PathPolicy;
+use super::path_checks::PathPolicy;
 use super::ports::RESTART_TIME;
 use super::priority::{
     Candidacy, Contribution, base_of_destination, contribution, effective_priority,

@@ -10,7 +10,7 @@ use crate::members::Member;
 use crate::model::{
     Indicator, IndicatorId, PortId, ServiceId, ServiceSettings, Tracked, VipId, VipSettings,
 };
-use crate::paths::own_port;
+use crate::path_checks::own_port;
 
 /// How far apart two nodes can notice a shared fault of a gateway, a route, a listener, or a port
 /// with `active = "all"`. They measure each about once a second.

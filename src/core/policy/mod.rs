@@ -12,7 +12,7 @@
 //! | `ports` | the indicators *listener* and *port* |
 //! | `marks` | the marks of a node that has failed the path checks through the VIP |
 //! | `program_start` | whether a program that `notify` runs is still starting |
-//! | `path` | the path checks through the VIP: the holder's grace, and when marks begin and end |
+//! | `path_checks` | the path checks through the VIP: the holder's grace, and when marks begin and end |
 //! | `comparison` | the indicators in which two nodes differ, and the proof |
 //! | `back_off` | how long a node waits that has lost the VIP repeatedly |
 //! | `neighbours` | whether this node is connected to the VIP's network |
@@ -34,7 +34,7 @@ pub(crate) mod group;
 mod marks;
 mod neighbours;
 mod order;
-mod path;
+mod path_checks;
 pub(crate) mod placement;
 mod ports;
 mod priority;

@@ -8,7 +8,7 @@ use super::{Candidate, Decision, VipIndicators, decide};
 use crate::event::Effects;
 use crate::local::NodeState;
 use crate::model::*;
-use crate::paths::{Clients, OwnRole};
+use crate::path_checks::{Clients, OwnRole};
 use crate::services::CheckRun;
 
 const ME: MemberId = MemberId(1);

@@ -12,7 +12,7 @@ use super::packet::{Answer, Packet, Source, network};
 use super::ruleset::{Condition, Field, Rule, Ruleset, Verdict};
 use crate::doctor::{Case, Finding, Level};
 use chinthe_config::Service;
-use chinthe_core::paths::addresses_at;
+use chinthe_core::path_checks::addresses_at;
 use chinthe_privileged::forwarding::exit_towards;
 
 impl Packet<'_> {

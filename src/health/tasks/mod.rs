@@ -4,7 +4,7 @@ pub(super) mod backends;
 pub(super) mod closed_ports;
 pub(super) mod names;
 pub(super) mod notify;
-pub(super) mod paths;
+pub(super) mod path_checks;
 pub(super) mod schedule;
 pub(super) mod service_records;
 pub(super) mod tracked;
@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use self::backends::HealthCheckResult;
 use self::names::LookupResult;
 use self::notify::{NotifyFailure, StateChange};
-use self::paths::PathOutcome;
+use self::path_checks::PathOutcome;
 use crate::probes::agent::AgentReport;
 use chinthe_core::{CheckId, CommandFailure};
 

@@ -34,7 +34,7 @@ use crate::cluster::roster;
 use crate::guard_supervisor::GuardSupervisor;
 use crate::observe::decision_log::DecisionLog;
 use crate::observe::{Reporter, snapshot};
-use crate::services::{Services, paths};
+use crate::services::{Services, path_checks};
 use crate::setup::listeners::{Listener, Opened};
 use crate::setup::settings::core_settings;
 use crate::setup::validation::{Running, Valid};
@@ -622,7 +622,7 @@ impl Driver {
                 self.report.status.request(None);
                 Some(Input::PathChecked {
                     number,
-                    outcome: paths::outcome(&outcome),
+                    outcome: path_checks::outcome(&outcome),
                 })
             }
         };
@@ -723,7 +723,7 @@ impl Driver {
             }
             Output::CheckPaths(checks) => {
                 let checks = checks.into_iter().filter_map(|(number, check)| {
-                    Some((number, paths::health_check(check, &self.node.config)?))
+                    Some((number, path_checks::health_check(check, &self.node.config)?))
                 });
                 self.health.checks.check_paths(checks.collect());
             }

@@ -13,7 +13,7 @@ use crate::observe::explanation::Explainer;
 use crate::observe::incidents::Incidents;
 use crate::observe::outages;
 use crate::observe::problem_watch::merge;
-use crate::services::paths;
+use crate::services::path_checks;
 use crate::setup::Node;
 use chinthe_config::{self as config, Forward, Identity, Transport};
 use chinthe_core::{
@@ -512,7 +512,7 @@ impl Snapshot {
             failback_delay_seconds: damped.collect(),
             traceparent: trace.map(|trace| trace.traceparent()),
             path_checks: self.path_checks(vip),
-            own_path_checks: paths::results(core, vip.id),
+            own_path_checks: path_checks::results(core, vip.id),
             is_vacant: false,
             outages: BTreeMap::new(),
             service_outages: BTreeMap::new(),

@@ -663,7 +663,7 @@ fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
     config
         .vip_addresses()
         .into_iter()
-        .flat_map(|vip| chinthe_core::paths::addresses_at(vip, &service.listen))
+        .flat_map(|vip| chinthe_core::path_checks::addresses_at(vip, &service.listen))
         .collect()
 }
 

@@ -4,7 +4,7 @@
 pub(crate) mod connection_log;
 pub(crate) mod forwarding;
 pub(crate) mod listeners;
-pub(crate) mod paths;
+pub(crate) mod path_checks;
 #[cfg(test)]
 mod pool_tests;
 mod ports;
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use self::forwarding::Forwarding;
 use self::listeners::ProxyListeners;
-use self::paths::Paths;
+use self::path_checks::Paths;
 use self::worker_watch::WorkerWatch;
 use crate::setup::Node;
 use crate::setup::listeners::{Listener, Opened};

@@ -149,7 +149,7 @@ problems! {
         => node::connection_table_full;
     PathFails(fault: PathFault) "path_fails" Degraded Node after 0 s:
         "A node can't connect to a service as a client does: through a VIP, at another node, or from a VIP to a backend."
-        => path::path_fails;
+        => path_checks::path_fails;
     VipAddressAdded(vip: String, address: String) "vip_address_added" Degraded Node after 0 s:
         "Another program adds the address of a VIP to a node."
         => vip::vip_address_added;
@@ -245,7 +245,7 @@ problems! {
         => cluster::clocks_differ;
     PathAvoided(vip: String) "path_avoided" Note Node after 0 s:
         "A node doesn't take a VIP back, because other nodes could not reach the services through it."
-        => path::path_avoided;
+        => path_checks::path_avoided;
     NoSpare(vips: Excerpt<String>, missing: MissingSpare) "no_spare" Degraded Cluster after 1 s:
         "The failure of one more node would end the service of a VIP."
         => vip::no_spare;
@@ -278,7 +278,7 @@ problems! {
         => vip::subnet_unknown;
     PathCheckBlocked(service: String, address: SocketAddr, are_clients_seen: bool) "path_check_blocked" Note Node after 3 s:
         "A path check fails at a port where clients arrive, or at the own address of every node."
-        => path::path_check_blocked;
+        => path_checks::path_check_blocked;
     ForwardingUncertain(service: String, chain: String) "forwarding_uncertain" Note Node after 3 s:
         "The firewall of a node drops forwarded packets by default. It has a rule that may or may not admit the clients of a service with `forward = \"kernel\"`."
         => service::forwarding_uncertain;

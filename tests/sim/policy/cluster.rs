@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use chinthe_core::paths::{Check, Clients, Host, Outcome, Path, Way};
+use chinthe_core::path_checks::{Check, Clients, Host, Outcome, Path, Way};
 use chinthe_core::{
     AdminState, Backend, Cause, CheckFailure, CommandFailure, Core, FailureKind, Incarnation,
     Input, LinkState, ListenerState, Message, Output, Override, OverrideTarget, OverrideValue,

@@ -957,7 +957,7 @@ fn a_full_backend_is_no_problem_of_a_holder_without_a_share() {
             other.in_ring = true;
             other.serves = true;
             other.is_full = !is_other_better;
-            pair.handle(Input::Host(chinthe_core::paths::Host {
+            pair.handle(Input::Host(chinthe_core::path_checks::Host {
                 full_vips: [vip_id("vi_1")].into(),
                 ..Default::default()
             }));

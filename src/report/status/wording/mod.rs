@@ -14,6 +14,6 @@ pub(super) mod check;
 pub(super) mod cluster;
 pub(super) mod message;
 pub(super) mod node;
-pub(super) mod path;
+pub(super) mod path_checks;
 pub(super) mod service;
 pub(super) mod vip;

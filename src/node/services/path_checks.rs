@@ -11,7 +11,7 @@ use super::ports::{Ports, Sample};
 use crate::setup::Node;
 use crate::setup::settings::path_check_settings;
 use chinthe_config::{self as config, Active, Announce, Config};
-use chinthe_core::paths::{
+use chinthe_core::path_checks::{
     Check, Clients, Host, Outcome, Path, Source, Way, addresses_at, own_port,
 };
 use chinthe_core::{Core, Holder, Indicator, Input, ListenerState, PortId, ServiceId, Time, VipId};

@@ -17,7 +17,7 @@ use crate::model::{
     Holder, Indicator, IndicatorId, ListenerState, MemberId, Time, Verdict, VipId, VipSettings,
     wildcard,
 };
-use crate::paths::HoldResult;
+use crate::path_checks::HoldResult;
 
 /// The holder's grace with `notify` or a route. A repeated command may repair the path, and a router
 /// needs time to learn the route.

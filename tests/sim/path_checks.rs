@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use chinthe_core::paths::{Clients, Host, Way};
+use chinthe_core::path_checks::{Clients, Host, Way};
 use chinthe_core::{Input, ListenerState, Listeners, OverrideTarget, OverrideValue, PortId};
 
 use crate::converged::converged;
