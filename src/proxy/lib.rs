@@ -79,11 +79,11 @@ pub use chinthe_core::{Pool, PoolTarget, Pools};
 pub use context::AcceptedClient;
 pub use control::{ConnectWatch, ConnectionCount, Listeners, Proxy};
 pub use counters::by_variant::Counts;
-pub use counters::streak::Streak;
 pub use counters::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectionLimit,
     Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters, ServiceLoad, Traffic,
 };
+pub use counters::unanswered::Streak;
 pub use limits::descriptors::{
     DescriptorBudget, count_workers, grow_descriptor_table, raise_open_files_limit,
 };

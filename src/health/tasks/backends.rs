@@ -10,7 +10,7 @@ use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::closed_ports::ClosedPorts;
+use super::closed_udp_ports::ClosedPorts;
 use super::names::{Addresses, Known};
 use super::schedule::Schedule;
 use super::{HealthReport, Reporter, Task};

@@ -1,7 +1,7 @@
 //! The tasks of the health thread, which repeat the checks and report their results.
 
 pub(super) mod backends;
-pub(super) mod closed_ports;
+pub(super) mod closed_udp_ports;
 pub(super) mod names;
 pub(super) mod notify;
 pub(super) mod path_checks;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::{cycle, hash};
-use crate::counters::streak::Streaks;
+use crate::counters::unanswered::Streaks;
 use crate::limits::load::{BackendPermit, TargetLoad};
 use crate::model::plan::ServiceIndex;
 use crate::model::record::CloseReason;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crate::balance::pools::{BalancedPool, Demand, PoolTable};
-use crate::counters::streak::SharedStreak;
+use crate::counters::unanswered::SharedStreak;
 use crate::counters::worker::WorkerCounters;
 use crate::limits::load::{Load, TargetLoad};
 use crate::limits::queue::Queue;

@@ -1,6 +1,6 @@
 //! Counters of connections and bytes. Each worker has its own; a reader adds them up.
 
 pub(crate) mod by_variant;
-pub(crate) mod streak;
 pub(crate) mod totals;
+pub(crate) mod unanswered;
 pub(crate) mod worker;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
 use super::by_variant::Counts;
-use super::streak::Streak;
+use super::unanswered::Streak;
 use crate::model::ending::Ending;
 use crate::model::plan::Plan;
 use crate::model::record::Bytes;

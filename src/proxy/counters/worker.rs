@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use super::streak::SharedStreak;
 use super::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, Counters,
     FIRST_BYTE_BOUNDS, Histogram, ServiceCounters, ServiceLoad,
 };
+use super::unanswered::SharedStreak;
 use crate::limits::load::TargetLoad;
 use crate::model::ending::Ending;
 use crate::model::plan::{ServiceIndex, ServicePlan};
