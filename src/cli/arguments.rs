@@ -315,8 +315,9 @@ Examples:
     #[command(hide = true)]
     Forwarder,
     /// The part of `apply` that runs on each node. `apply` starts it with `ssh` and `sudo`.
-    #[command(hide = true)]
-    ApplyAgent {
+    // Other versions of `apply` call it by this name.
+    #[command(name = "apply-agent", hide = true)]
+    Applier {
         /// The version of the messages that `apply` sends
         #[arg(long, value_parser = [super::apply::PROTOCOL])]
         protocol: String,

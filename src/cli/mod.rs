@@ -97,7 +97,7 @@ fn run(command: Command) -> Result<ExitCode, ErrorReport> {
         Command::Import(arguments) => return Ok(import::run(&arguments)),
         Command::Apply(arguments) => apply::run(&arguments)?,
         Command::Edit(arguments) => apply::run_editor(&arguments)?,
-        Command::ApplyAgent { .. } => apply::run_agent()?,
+        Command::Applier { .. } => apply::run_applier()?,
         Command::Forget(arguments) => forget::run(&arguments)?,
         Command::Adopt(arguments) => adopt::run(arguments)?,
         Command::Lab(arguments) => return Ok(run_lab(arguments)),

@@ -44,7 +44,7 @@ impl<'a> Change<'a> {
         })
     }
 
-    /// Starts the agents, which lock the nodes' files.
+    /// Starts the appliers, which lock the nodes' files.
     pub(super) fn connect(&mut self, login: &mut Login) -> Result<(), ErrorReport> {
         let mut search = Search {
             config: &self.config,
@@ -58,12 +58,12 @@ impl<'a> Change<'a> {
         search.connect(&mut self.nodes)
     }
 
-    /// Ends the agents before any file has changed.
+    /// Ends the appliers before any file has changed.
     pub(super) fn cancel(mut self) {
         self.finish(false);
     }
 
-    /// Ends the agents after an error before the installation. A node whose file has the refused text
+    /// Ends the appliers after an error before the installation. A node whose file has the refused text
     /// already gets a problem in its status, because its next start would use that file.
     pub(super) fn refuse(mut self, error: ErrorReport) -> ErrorReport {
         if !is_interrupted() {
@@ -176,7 +176,7 @@ impl<'a> Change<'a> {
     pub(super) fn install_and_reload(mut self) -> Result<(), ErrorReport> {
         let installed = self.request_all::<()>(&Request::Install);
         let reloaded = match installed.and_then(|_| Ok(check_interruption()?)) {
-            // Without a result the connections are closed, and each agent follows its daemon.
+            // Without a result the connections are closed, and each applier follows its daemon.
             Ok(()) => self.reload()?,
             Err(error) => Err(error),
         };
@@ -288,7 +288,7 @@ impl<'a> Change<'a> {
         running.all(|node| node.request(&Request::Verify) == Ok(true))
     }
 
-    /// Ends the agents. Returns the state of each node's file.
+    /// Ends the appliers. Returns the state of each node's file.
     fn finish(&mut self, is_applied: bool) -> Vec<Result<FileState, ErrorReport>> {
         for node in &self.nodes {
             node.connection.send(&Request::Finish { is_applied });

@@ -1,4 +1,4 @@
-//! The connection to the agent on one node, through `ssh` and `sudo`.
+//! The connection to the applier on one node, through `ssh` and `sudo`.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::process::Child;
@@ -24,11 +24,11 @@ const MAX_OUTPUT: u64 = 64 << 20;
 /// The most lines of standard error in a message. The last ones have the cause.
 const MAX_ERROR_LINES: usize = 5;
 
-/// Why no agent works on a node.
+/// Why no applier works on a node.
 pub(super) enum OpenError {
     /// `ssh` or `sudo` has failed.
     NoConnection(ErrorReport),
-    /// The agent has replied with an error.
+    /// The applier has replied with an error.
     Refused(ErrorReport),
     /// No further node may be tried: the password is missing or wrong, or a signal has arrived.
     Fatal(Failure),
@@ -43,7 +43,7 @@ impl From<OpenError> for ErrorReport {
     }
 }
 
-/// Dropping the connection closes the agent's standard input.
+/// Dropping the connection closes the applier's standard input.
 pub(super) struct Connection {
     child: Child,
     /// `None` after the connection is lost.
@@ -55,7 +55,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Starts an agent, and returns its reply to `opening`.
+    /// Starts an applier, and returns its reply to `opening`.
     pub(super) fn open<T: DeserializeOwned>(
         target: &Target,
         login: &mut Login,
@@ -67,7 +67,7 @@ impl Connection {
                 "can't start `ssh` or `sudo`: {error}"
             )))
         })?;
-        if let Err(error) = connection.await_agent(target, login) {
+        if let Err(error) = connection.await_applier(target, login) {
             // `ssh` may still wait for the host or for a password.
             let _ = connection.child.kill();
             return Err(error);
@@ -82,7 +82,7 @@ impl Connection {
         let (output, stdout) = io::pipe()?;
         let (errors, stderr) = io::pipe()?;
         let child = target
-            .agent_command()?
+            .applier_command()?
             .stdin(stdin)
             .stdout(stdout)
             .stderr(stderr)
@@ -100,8 +100,8 @@ impl Connection {
         })
     }
 
-    /// Waits for the agent's first reply. Only meanwhile the password is sent, if `sudo` asks for it.
-    fn await_agent(&mut self, target: &Target, login: &mut Login) -> Result<(), OpenError> {
+    /// Waits for the applier's first reply. Only meanwhile the password is sent, if `sudo` asks for it.
+    fn await_applier(&mut self, target: &Target, login: &mut Login) -> Result<(), OpenError> {
         let mut deadline = Instant::now() + REPLY_TIMEOUT;
         let mut has_sent_password = false;
         while Instant::now() < deadline {
@@ -138,7 +138,7 @@ impl Connection {
         if has_sent_password {
             // With `passwd_tries=1`, `sudo` ends after a wrong password instead of asking again.
             let message = self.close(
-                &format!("`sudo` on `{}` has started no agent", target.name),
+                &format!("`sudo` on `{}` has not started chinthe", target.name),
                 login,
             );
             login.forget_password();
@@ -179,7 +179,7 @@ impl Connection {
         Err(Failure::without_hint(message).into())
     }
 
-    /// Closes the agent's input. Returns `state`, followed by what `ssh` and `sudo` have printed.
+    /// Closes the applier's input. Returns `state`, followed by what `ssh` and `sudo` have printed.
     fn close(&mut self, state: &str, login: &Login) -> String {
         self.input = None;
         let mut lines = std::mem::take(&mut self.error_lines);

@@ -24,7 +24,7 @@ use crate::cli::arguments::RolloutArguments;
 use crate::cli::output::print_error;
 use chinthe_config::{self as config, ErrorReport, Failure};
 
-/// After a longer wait for the operator's answer, the trial runs again. An agent waits twice as long.
+/// After a longer wait for the operator's answer, the trial runs again. An applier waits twice as long.
 const TRIAL_COUNTS_FOR: Duration = Duration::from_secs(60);
 
 /// Why the edited text was not applied.

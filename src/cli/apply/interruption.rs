@@ -1,4 +1,4 @@
-//! The signals that would end `apply` or an agent between two steps of a change.
+//! The signals that would end `apply` or an applier between two steps of a change.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

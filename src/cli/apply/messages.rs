@@ -1,5 +1,5 @@
-//! What `apply` and its agents exchange: one line of JSON for each request, and one for its reply.
-//! An agent begins with an empty reply, which shows that `sudo` no longer reads its input.
+//! What `apply` and its appliers exchange: one line of JSON for each request, and one for its reply.
+//! An applier begins with an empty reply, which shows that `sudo` no longer reads its input.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use chinthe_node::trial::{ExpectedNode, Forecast};
 
-/// The version of these messages. An agent of another version refuses to start.
+/// The version of these messages. An applier of another version refuses to start.
 pub(in crate::cli) const PROTOCOL: &str = "2";
 
 /// Begins a reply, because login scripts can print to the same stream. A `Result` with an

@@ -2,7 +2,7 @@
 //! `chinthe edit` does the same with the result of an editor.
 //!
 //! ```text
-//!   apply                          the agent on each node
+//!   apply                          the applier on each node
 //!           ── Opening ──────>     locks the node's file; the first daemon names the other nodes
 //!           ── Try ──────────>     runs the trial; a refusal and a dry run end here
 //!           ── Install ──────>     replaces the file
@@ -10,10 +10,10 @@
 //!           ── Finish ───────>     keeps the new file, or restores the old one
 //! ```
 //!
-//! The agents have the operator's rights, from `ssh` and `sudo`. The daemons only read their own files,
+//! The appliers have the operator's rights, from `ssh` and `sudo`. The daemons only read their own files,
 //! and root doesn't trust them: see `nodes.rs`.
 
-mod agent;
+mod applier;
 mod change;
 mod config_file;
 mod connection;
@@ -41,7 +41,7 @@ use self::target::Target;
 use super::arguments::{ApplyArguments, RolloutArguments};
 use chinthe_config::{ErrorReport, Failure};
 
-pub(super) use self::agent::run as run_agent;
+pub(super) use self::applier::run as run_applier;
 pub(super) use self::messages::PROTOCOL;
 
 pub(super) fn run(arguments: &ApplyArguments) -> Result<(), ErrorReport> {

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
-use super::agent::no_daemon;
+use super::applier::no_daemon;
 use super::connection::{Connection, OpenError};
 use super::login::Login;
 use super::messages::{Daemon, Description, FileState, Opening, Request};
@@ -19,7 +19,7 @@ use crate::cli::reload::left_out_note;
 use chinthe_config::{Config, ErrorReport, Failure};
 use chinthe_core::NamedNode;
 
-/// A node with an agent.
+/// A node with an applier.
 pub(super) struct Node {
     pub(super) target: Target,
     pub(super) connection: Connection,
@@ -53,7 +53,7 @@ impl Node {
         self.connection.receive()
     }
 
-    /// Ends an agent that has changed nothing, and waits until it has released its lock.
+    /// Ends an applier that has changed nothing, and waits until it has released its lock.
     pub(super) fn close(mut self) -> Description {
         let _ = self.request::<FileState>(&Request::Finish { is_applied: false });
         self.description
@@ -70,7 +70,7 @@ pub(super) struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Starts an agent on each node that the cluster expects. They start one after the other,
+    /// Starts an applier on each node that the cluster expects. They start one after the other,
     /// because `ssh` and `sudo` may ask for a password. The first of `nodes` has a running daemon.
     pub(super) fn connect(&mut self, nodes: &mut Vec<Node>) -> Result<(), ErrorReport> {
         let (node, first) = self.connect_first()?;

@@ -1,5 +1,5 @@
 //! The machine of a node: whether the operator's file names it, and how `ssh` and `sudo` start an
-//! agent there.
+//! applier there.
 
 use std::env;
 use std::fmt;
@@ -27,7 +27,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_secs(3);
 /// A name for which the configuration of `ssh` has only its general settings.
 const UNKNOWN_HOST: &str = "0-chinthe-unknown-0";
 
-/// Where an agent runs.
+/// Where an applier runs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Target {
     /// The name of the node, or its address if the name is unknown.
@@ -110,14 +110,14 @@ impl Target {
     }
 
     #[allow(unsafe_code)]
-    pub(super) fn agent_command(&self) -> io::Result<Command> {
+    pub(super) fn applier_command(&self) -> io::Result<Command> {
         let program = env::current_exe()?;
-        let agent = format!("apply-agent --protocol {PROTOCOL}");
+        let arguments = format!("apply-agent --protocol {PROTOCOL}");
         let sudo = format!("sudo -S -p {PASSWORD_PROMPT}");
         let Some(destination) = &self.destination else {
             let mut words = if geteuid().is_root() { "env" } else { &sudo }.split(' ');
             let mut command = Command::new(words.next().unwrap_or_default());
-            command.args(words).arg(program).args(agent.split(' '));
+            command.args(words).arg(program).args(arguments.split(' '));
             // With a terminal, `sudo` could read what the operator types for a later question.
             // SAFETY: between fork and exec this makes one system call, and allocates nothing.
             unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
@@ -125,7 +125,7 @@ impl Target {
         };
         // The `PATH` of `sudo` lacks /usr/local/bin on some distributions.
         let script = format!(
-            r#"program=$(command -v chinthe || echo "$0"); [ "$(id -u)" = 0 ] || exec {sudo} "$program" {agent}; exec "$program" {agent}"#
+            r#"program=$(command -v chinthe || echo "$0"); [ "$(id -u)" = 0 ] || exec {sudo} "$program" {arguments}; exec "$program" {arguments}"#
         );
         let own_path = program.to_string_lossy().replace('\'', r"'\''");
         let mut command = ssh();

@@ -1,6 +1,6 @@
 //! The part of `apply` that runs as root on each node, and reads its requests from standard input.
 //!
-//! An agent that loses its connection decides alone: its node keeps the file that the daemon runs with.
+//! An applier that loses its connection decides alone: its node keeps the file that the daemon runs with.
 //! It writes no other text than the operator's and that of the node's own file.
 
 use std::io;
@@ -42,38 +42,38 @@ pub(in crate::cli) fn run() -> Result<(), ErrorReport> {
     });
     reply(&Ok(()));
     let opened = match receive(&lines) {
-        Ok(Opening::Change { path, text }) => Agent::open(path, text),
+        Ok(Opening::Change { path, text }) => Applier::open(path, text),
         Ok(Opening::Read(path)) => {
             reply(&read(&path));
             return Ok(());
         }
         Err(error) => Err(error),
     };
-    let mut agent = match opened {
-        Ok(agent) => agent,
+    let mut applier = match opened {
+        Ok(applier) => applier,
         Err(error) => {
             reply::<()>(&Err(error));
             return Ok(());
         }
     };
-    reply(&agent.describe());
+    reply(&applier.describe());
     while let Ok(request) = receive(&lines) {
         match request {
-            Request::Try { name, running_text } => reply(&agent.try_file(&name, running_text)),
-            Request::Refuse(error) => reply(&agent.report_refusal(&error)),
-            Request::Install => reply(&agent.install()),
-            Request::Reload { without } => reply(&agent.reload(without)),
-            Request::Verify => reply(&Ok(agent.runs_new_file())),
+            Request::Try { name, running_text } => reply(&applier.try_file(&name, running_text)),
+            Request::Refuse(error) => reply(&applier.report_refusal(&error)),
+            Request::Install => reply(&applier.install()),
+            Request::Reload { without } => reply(&applier.reload(without)),
+            Request::Verify => reply(&Ok(applier.runs_new_file())),
             Request::Finish { is_applied } => {
-                let state = agent.finish(is_applied);
+                let state = applier.finish(is_applied);
                 // Release the lock first, because the next command can follow at once.
-                drop(agent);
+                drop(applier);
                 reply(&state);
                 return Ok(());
             }
         }
     }
-    agent.finish_alone()
+    applier.finish_alone()
 }
 
 fn receive<T: DeserializeOwned>(lines: &mpsc::Receiver<String>) -> Result<T, ErrorReport> {
@@ -101,7 +101,7 @@ fn read(path: &Path) -> Result<String, ErrorReport> {
     Ok(text.map_err(Failure::without_hint)?)
 }
 
-struct Agent {
+struct Applier {
     path: PathBuf,
     file: ConfigFile,
     /// The configuration in `file`; `None` if it is invalid.
@@ -110,7 +110,7 @@ struct Agent {
     /// The configuration in `text`; `None` if it is invalid.
     config: Option<Config>,
     daemon: LocalDaemon,
-    /// The daemon ran another configuration than the new one when this agent started.
+    /// The daemon ran another configuration than the new one when this applier started.
     awaits_reload: bool,
     is_installed: bool,
 }
@@ -155,7 +155,7 @@ impl LocalDaemon {
     }
 }
 
-impl Agent {
+impl Applier {
     fn open(path: PathBuf, text: String) -> Result<Self, ErrorReport> {
         let file = ConfigFile::open(&path)?;
         let config = parse(&text).ok();
