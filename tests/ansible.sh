@@ -80,7 +80,7 @@ ansible_sets_up_fresh_machines_behind_ufw_and_firewalld() {
     for name in ha1 ha2; do
         await on $name chinthe status
         on $name systemctl is-enabled chinthe
-        has_file $name config/post.toml
+        has_file $name config/two-nodes.toml
     done
     fails grep -F "$(cat "$CLUSTER/secret")" "$WORK/ansible.log"
     await holds_vip ha1
@@ -145,7 +145,7 @@ ansible_applies_a_changed_file_and_opens_its_ports() {
     printf '%s\n' '[all:vars]' 'chinthe_backend_ports=["2379-2380/tcp"]' 'chinthe_routers=["192.168.56.1"]' >"$WORK/ports.ini"
     run_playbook --check --diff
     grep -x '+node_port = 7781' "$WORK/ansible.log"
-    has_file ha1 config/post.toml
+    has_file ha1 config/two-nodes.toml
     [[ $(on ha1 ufw show added) != *8082* ]]
     run_playbook --inventory inventory.ini --inventory "$WORK/ports.ini"
     on ha1 ufw show added | grep 'from 192.168.56.22 to any port 2379:2380 proto tcp'
@@ -205,7 +205,7 @@ ansible_upgrades_both_packages_in_the_running_processes() {
 ansible_adds_a_node_changes_the_secret_and_closes_old_ports() {
     local name
     echo 'ha3 ansible_host=192.168.56.23' >>"$CLUSTER/inventory.ini"
-    sed 's/^ha2 = .*/&\nha3 = "192.168.56.23"/; s/ha2 = 100/&, ha3 = 99/' config/post.toml >"$CLUSTER/chinthe.toml"
+    sed 's/^ha2 = .*/&\nha3 = "192.168.56.23"/; s/ha2 = 100/&, ha3 = 99/' config/two-nodes.toml >"$CLUSTER/chinthe.toml"
     # No node gets the file while one is unreachable.
     fails run_playbook
     has_file ha1 "$WORK/accepted.toml"
@@ -256,7 +256,7 @@ ansible_replaces_a_dead_node_at_another_address_and_removes_a_dead_node() {
     sed -i '/^ha3 /d; s/, ha3 = 99//; /^weight = 2$/d' "$CLUSTER"/{inventory.ini,chinthe.toml}
     run_playbook
     for name in ha1 ha2; do
-        has_file $name config/post.toml
+        has_file $name config/two-nodes.toml
         await on $name chinthe status
     done
     [[ $(on ha1 ufw show added) != *192.168.56.2[34]* ]]

@@ -554,8 +554,8 @@ mod tests {
 
     #[test]
     fn only_the_symptoms_of_a_closed_port_become_a_part_of_its_finding() {
-        let text = include_str!("../../config/post.toml");
-        let (config, _) = chinthe_config::parse(text, "post.toml").expect("it is valid");
+        let text = include_str!("../../config/two-nodes.toml");
+        let (config, _) = chinthe_config::parse(text, "two-nodes.toml").expect("it is valid");
         let closed = Problem::OneWayTraffic {
             member: "ha1".into(),
             sender: None,

@@ -160,8 +160,8 @@ mod tests {
 
     #[test]
     fn a_backend_that_fails_its_check_is_an_error_if_no_other_one_passes() {
-        let text = include_str!("../../../config/post.toml");
-        let (config, _) = chinthe_config::parse(text, "post.toml").expect("it is valid");
+        let text = include_str!("../../../config/two-nodes.toml");
+        let (config, _) = chinthe_config::parse(text, "two-nodes.toml").expect("it is valid");
         let levels = |outcomes: &[bool]| -> Vec<Level> {
             let mut service = config.services[0].clone();
             service.backends.truncate(outcomes.len());

@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn the_target_is_the_first_vip_with_the_port_of_its_service() {
-        let text = include_str!("../../../config/post.toml");
+        let text = include_str!("../../../config/two-nodes.toml");
         assert_eq!(target(text).unwrap(), settings::TARGET.into());
         let other = text
             .replace("192.168.56.69", "192.168.56.70")

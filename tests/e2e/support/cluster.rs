@@ -35,7 +35,7 @@ pub(crate) const LEASE: Duration = Duration::from_secs(5);
 pub(crate) const VIP: Ipv4Addr = *TARGET.ip();
 
 /// The configuration that `import` writes for the example files of keepalived and haproxy.
-pub(crate) const DEFAULT_CONFIG: &str = include_str!("../../../config/post.toml");
+pub(crate) const DEFAULT_CONFIG: &str = include_str!("../../../config/two-nodes.toml");
 
 /// The path of the program.
 pub(crate) const CHINTHE: &str = env!("CARGO_BIN_EXE_chinthe");

@@ -11,16 +11,16 @@ fn import_tutorial() -> Imported {
 #[test]
 fn the_files_of_the_tutorial_become_the_shipped_example() {
     let imported = import_tutorial();
-    if imported.toml != include_str!("../../../../config/post.toml") {
-        let new = std::env::temp_dir().join("chinthe-post.toml");
+    if imported.toml != include_str!("../../../../config/two-nodes.toml") {
+        let new = std::env::temp_dir().join("chinthe-two-nodes.toml");
         std::fs::write(&new, &imported.toml).expect("the temporary directory is writable");
         panic!(
-            "config/post.toml is out of date; the new text is in {}",
+            "config/two-nodes.toml is out of date; the new text is in {}",
             new.display()
         );
     }
     let (_, lints) =
-        config::parse(&imported.toml, "post.toml").expect("the configuration is valid");
+        config::parse(&imported.toml, "two-nodes.toml").expect("the configuration is valid");
     assert_eq!(lints, []);
 }
 
