@@ -33,7 +33,7 @@ pub(in crate::doctor) fn check(case: &Case) -> Vec<Finding> {
                 "neither BIRD nor FRR runs, so perhaps no router learns the route to `{}`",
                 vip.name
             ),
-            "start one of them with a file of `config/bgp`",
+            "start one of them with a file of `config/recipes/bgp`",
         ));
     }
     findings

@@ -500,7 +500,7 @@ fn status_is_degraded_if_the_router_or_a_firewall_keeps_clients_from_a_routed_vi
     cluster.await_well()?;
 
     // With the check of the recipe, a client's port 179 doesn't count as a session.
-    let recipe = include_str!("../../../config/bgp/chinthe.toml");
+    let recipe = include_str!("../../../config/recipes/bgp/chinthe.toml");
     let check = &recipe[recipe.find("[[check]]").ok_or("the recipe has a check")?..];
     for node in cluster.lab.nodes() {
         let tracked = file(node)?.with_item("vip.0.track.0", toml("{ check = 'bgp' }"));

@@ -113,7 +113,7 @@ pub(crate) fn connect_client(lab: &Lab, mtu: u32) -> Outcome {
     Ok(())
 }
 
-/// Gives each node a subnet and a routing daemon with the file of `config/bgp`. Returns when all
+/// Gives each node a subnet and a routing daemon with the file of `config/recipes/bgp`. Returns when all
 /// sessions are up.
 pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
     for version in ["ipv4", "ipv6"] {
@@ -163,10 +163,13 @@ pub(crate) fn connect_racks(lab: &Lab, speaker: Speaker) -> Outcome {
 fn start_speaker(node: &Node, number: usize, speaker: Speaker) -> Outcome {
     let (text, script) = match speaker {
         Speaker::Bird => (
-            include_str!("../../../config/bgp/bird.conf"),
+            include_str!("../../../config/recipes/bgp/bird.conf"),
             "bird -c \"$0\" -s /run/chinthe/bird.ctl >/dev/null 2>&1",
         ),
-        Speaker::Frr => (include_str!("../../../config/bgp/frr.conf"), START_FRR),
+        Speaker::Frr => (
+            include_str!("../../../config/recipes/bgp/frr.conf"),
+            START_FRR,
+        ),
     };
     let file = node.config().with_extension("bgp");
     fs::write(
