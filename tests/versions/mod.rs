@@ -121,13 +121,6 @@ fn the_options_commands_metrics_and_events_of_each_version_exist() {
         let options: String = options.map(|option| format!(" --{option}")).collect();
         names.push(format!("command {}{options}", words.join("-")));
     }
-    // The changelog names these broken promises.
-    names.push("problem connections_fail".into());
-    for name in &mut names {
-        if name.starts_with("command chinthe-explain ") {
-            name.push_str(" --if");
-        }
-    }
     let scrape = crate::example_scrape();
     for (name, _, labels) in crate::metrics(&scrape) {
         let begin = format!("# TYPE {name} ");
