@@ -110,6 +110,31 @@ fn every_file_has_a_description_and_a_name_with_a_meaning() {
 }
 
 #[test]
+fn each_path_on_the_map_can_be_opened_from_the_top_of_the_repository() {
+    let map = fs::read_to_string("src/README.md").expect("the map is UTF-8 text");
+    let inline_code = map
+        .lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2));
+    let paths: Vec<&str> = inline_code
+        .filter(|code| is_repository_path(code))
+        .collect();
+    assert!(paths.len() > 100, "only {} found", paths.len());
+    let missing: Vec<&str> = paths
+        .into_iter()
+        .filter(|path| !Path::new(path).exists())
+        .collect();
+    assert!(missing.is_empty(), "src/README.md names {missing:#?}");
+}
+
+/// Whether inline code names a file or a directory, and is neither a command nor a path on a node.
+fn is_repository_path(code: &str) -> bool {
+    let ending = Path::new(code).extension();
+    let is_file =
+        ending.is_some_and(|ending| ["rs", "md", "toml"].iter().any(|known| ending == *known));
+    (is_file || code.contains('/')) && !code.contains(' ') && !code.starts_with(['/', '~'])
+}
+
+#[test]
 fn the_modules_of_each_crate_with_directories_import_only_from_earlier_ones() {
     let is_root = |path: &PathBuf| path.ends_with("lib.rs");
     let has_directories = |root: &PathBuf| {
