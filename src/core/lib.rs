@@ -7,21 +7,7 @@
 //! times give the same outputs, so that tests can simulate thousands of clusters.
 //!
 //! `PROTOCOL.md` in this directory specifies the election. Read it first.
-//!
-//! # Terms
-//!
-//! * **Guard**: the privileged process on the same node that adds and removes the addresses of
-//!   VIPs.
-//! * **Hold**: a lease of a VIP to a node. The guard removes the addresses at its end unless the
-//!   core renews it.
-//! * **Term**: the number of a hold.
-//! * **Claim**: a node's announcement that it is about to order a hold.
-//! * **Beacon**: an advertisement of a holder that is also sent by multicast on the VIPs' networks.
-//! * **Fence**: a packet filter of the guard. It blocks the VIPs of a node that sends no beacons.
-//! * **Ring**: the daisy chain of the nodes that have connections of a VIP. Each passes the packets
-//!   of other connections to the next one.
-//! * **Grant**: a member's vote for a holder, for a limited time. Only needed with
-//!   `quorum = "majority"`.
+//! `src/README.md` explains the terms, such as guard, hold, beacon, fence and ring.
 //!
 //! # Modules
 //!
