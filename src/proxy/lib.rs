@@ -83,7 +83,7 @@ pub use counters::totals::{
     BackendCounters, CONNECT_DURATION_BOUNDS, CONNECTION_DURATION_BOUNDS, ConnectionLimit,
     Counters, FIRST_BYTE_BOUNDS, Forwarded, Histogram, ServiceCounters, ServiceLoad, Traffic,
 };
-pub use counters::unanswered::Streak;
+pub use counters::unanswered::UnansweredStreak;
 pub use limits::descriptors::{
     DescriptorBudget, count_workers, grow_descriptor_table, raise_open_files_limit,
 };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::incidents::RECENT;
 use chinthe_config::Config;
 use chinthe_core::{BackendId, Core, EndpointId, Time, VipId};
-use chinthe_proxy::{ConnectFailure, Counters, Streak};
+use chinthe_proxy::{ConnectFailure, Counters, UnansweredStreak};
 
 /// A backend is silent after this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
@@ -142,7 +142,7 @@ impl TrafficWatch {
 /// An address's streak of unanswered connections at the last update, and the part that counts.
 #[derive(Debug, Default)]
 struct Silence {
-    streak: Streak,
+    streak: UnansweredStreak,
     period: Option<Period>,
 }
 
@@ -155,7 +155,7 @@ struct Period {
 }
 
 impl Silence {
-    fn update(&mut self, streak: Streak, now: Time) {
+    fn update(&mut self, streak: UnansweredStreak, now: Time) {
         if streak.number != self.streak.number {
             *self = Self::default();
         }

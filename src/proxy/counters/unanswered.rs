@@ -11,14 +11,14 @@ pub(crate) type Streaks = BTreeMap<EndpointId, Arc<SharedStreak>>;
 
 /// TCP connections in a row that have sent a server something, and have got no byte from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Streak {
+pub struct UnansweredStreak {
     /// How many earlier streaks the server has ended by sending data on any connection.
     pub number: u64,
     /// The length of this streak.
     pub connections: u64,
 }
 
-/// A [`Streak`] that all workers share. While the server replies, they only read it.
+/// A [`UnansweredStreak`] that all workers share. While the server replies, they only read it.
 #[derive(Debug, Default)]
 pub(crate) struct SharedStreak {
     number: AtomicU64,
@@ -38,10 +38,10 @@ impl SharedStreak {
     }
 
     /// `None` if the streak is empty.
-    pub(crate) fn get(&self) -> Option<Streak> {
+    pub(crate) fn get(&self) -> Option<UnansweredStreak> {
         let connections = self.connections.load(Relaxed);
         let number = self.number.load(Relaxed);
-        (connections > 0).then_some(Streak {
+        (connections > 0).then_some(UnansweredStreak {
             number,
             connections,
         })
