@@ -7,21 +7,7 @@
 //! times give the same outputs, so that tests can simulate thousands of clusters.
 //!
 //! `PROTOCOL.md` in this directory specifies the election. Read it first.
-//!
-//! # Terms
-//!
-//! * **Guard**: the privileged process on the same node that adds and removes the addresses of
-//!   VIPs.
-//! * **Hold**: a lease of a VIP to a node. The guard removes the addresses at its end unless the
-//!   core renews it.
-//! * **Term**: the number of a hold.
-//! * **Claim**: a node's announcement that it is about to order a hold.
-//! * **Beacon**: an advertisement of a holder that is also sent by multicast on the VIPs' networks.
-//! * **Fence**: a packet filter of the guard. It blocks the VIPs of a node that sends no beacons.
-//! * **Ring**: the daisy chain of the nodes that have connections of a VIP. Each passes the packets
-//!   of other connections to the next one.
-//! * **Grant**: a member's vote for a holder, for a limited time. Only needed with
-//!   `quorum = "majority"`.
+//! `src/README.md` explains the terms, such as guard, hold, beacon, fence and ring.
 //!
 //! # Modules
 //!
@@ -32,15 +18,20 @@
 //! | `model` | the data that all parts share: ids, times, settings, messages, overrides, causes and reasons |
 //! | `guard` | the decisions of the guard process: addresses, fence, and its checks of the network |
 //! | `members` | the roster of the other nodes, and their latest advertisements |
-//! | `paths` | path checks, and what their results mean |
+//! | `path_checks` | path checks, and what their results mean |
 //! | `event` | the inputs and outputs |
 //! | `services` | backends and checks, and which backends get clients |
 //! | `election` | the rules that keep a VIP on one node at most |
-//! | `node` | what all VIPs share, and whether this node may hold any |
+//! | `local` | what all VIPs share, and whether this node may hold any |
 //! | `policy` | which node should hold a VIP (`policy/POLICY.md`) |
 //! | `vip` | the state machine of one VIP on this node (`vip/STATES.md`), and its ring |
 //! | `limits` | this node's share of each backend's `max_connections` |
-//! | `control` | [`Core`], the steps of a round, the supervision of guard and forwarder, `notify`, the state for a new daemon |
+//! | `path_check_plan` | which path checks this node runs, and how often |
+//! | `waiting_clients` | the resets for the clients of a dead node |
+//! | `orphaned_overrides` | the end of operator overrides whose backend, service, VIP or node is gone |
+//! | `reload_outlook` | whether a reload would cause an outage |
+//! | `forwarder_watchdog` | when a forwarder without heartbeats counts as hung |
+//! | `control` | [`Core`], the steps of a round, the supervision of the guard, `notify`, the state for a new daemon |
 
 mod model;
 
@@ -48,7 +39,7 @@ pub mod guard;
 
 mod members;
 
-pub mod paths;
+pub mod path_checks;
 
 mod event;
 
@@ -56,7 +47,7 @@ mod services;
 
 mod election;
 
-mod node;
+mod local;
 
 mod policy;
 
@@ -64,11 +55,19 @@ mod vip;
 
 pub mod limits;
 
+mod path_check_plan;
+
+mod waiting_clients;
+
+mod orphaned_overrides;
+
+mod reload_outlook;
+
+pub mod forwarder_watchdog;
+
 mod control;
 
-pub use self::control::{
-    Core, Outlook, SavedState, ideal_answer, notify, round, supervisor, watch,
-};
+pub use self::control::{Core, SavedState, ideal_answer, notify, round, supervisor};
 pub use self::election::Rank;
 pub use self::election::quorum::{ChangeError, KnownLists, Quorum};
 pub use self::event::{Claimant, Input, InputKind, MemberGossip, Output, Transfers};
@@ -78,6 +77,7 @@ pub use self::members::{
 };
 pub use self::model::*;
 pub use self::policy::{Candidacy, Contribution, MoveRefusal, NodeOrder, Shortage};
+pub use self::reload_outlook::Outlook;
 pub use self::services::{
     Backend, CheckResult, Endpoint, EndpointState, Health, Pool, PoolTarget, Pools, Reach, Service,
 };
