@@ -16,8 +16,9 @@ use crate::model::{
 };
 use crate::paths;
 
-/// An event for the core. Ids that the settings don't have are ignored: a reload may have removed
-/// them.
+/// An event that the daemon passes to the core, such as a message, a check result or a report of
+/// the guard. An input about an unknown VIP, service or backend is ignored: a reload may have
+/// removed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(
     missing_docs,
@@ -42,23 +43,26 @@ pub enum Input {
     /// An authenticated message has a format that this version can't read. Its sender may hold any
     /// VIP.
     OtherVersion,
-    /// A node at this address has proven that it has the secret.
+    /// A node at this address has proven that it has the cluster's secret, so it should get this
+    /// node's advertisements.
     Contact(IpAddr),
     /// The DNS result for a host name in `seeds`. It has at least one address.
     SeedResolved {
         host: String,
         addresses: Vec<IpAddr>,
     },
-    /// What a running member has published by gossip. `wall_clock` is this node's, in milliseconds since
-    /// the epoch.
+    /// The values that a running member has published by gossip. `wall_clock` is this node's
+    /// present time, in milliseconds since the Unix epoch.
     Gossip {
         member: MemberId,
         values: MemberGossip,
         wall_clock: u64,
     },
-    /// An operator removes an absent node that the file doesn't name.
+    /// An operator removes a node from the roster of the cluster's nodes. That applies to a node
+    /// that doesn't run, and that the configuration file doesn't name.
     Forget(MemberId),
-    /// The guard of a member's dead daemon resigned on its behalf.
+    /// The guard process of member `of` has given up a VIP on that member's behalf, because the
+    /// member's daemon has died or hangs.
     GuardResigned {
         of: MemberId,
         resignation: Resignation,
@@ -76,11 +80,12 @@ pub enum Input {
         backend: BackendId,
         /// The address that was checked; `None` if the backend's name has none yet.
         address: Option<SocketAddr>,
-        /// `None` if the check has succeeded.
+        /// Why the health check has failed; `None` if it has succeeded.
         failure: Option<CheckFailure>,
         /// How long ago the check began.
         age: Duration,
-        /// The check ran between two regular ones, so a failure doesn't count for `fall`.
+        /// The health check ran between two regular ones, so a failure doesn't count towards
+        /// `fall`, the number of failures after which a backend is down.
         is_extra: bool,
     },
     /// A health check has had the same result as several times before. Such a result doesn't wake
@@ -88,7 +93,7 @@ pub enum Input {
     HealthRepeated {
         backend: BackendId,
         address: Option<SocketAddr>,
-        /// `None` if the check has succeeded.
+        /// Why the health check has failed; `None` if it has succeeded.
         failure: Option<CheckFailure>,
         at: Time,
         /// How long the check took.
@@ -98,29 +103,33 @@ pub enum Input {
     CommandChecked {
         check: CheckId,
         failure: Option<CommandFailure>,
-        /// How long ago the run began.
+        /// How long ago the `[[check]]` command was started.
         age: Duration,
-        /// [`Output::RunCheck`] has caused the run, so it doesn't count for `rise` and `fall`.
+        /// [`Output::RunCheck`] has caused this run outside the schedule. So it doesn't count
+        /// towards `rise` and `fall`, the numbers of equal results that change the check's verdict.
         is_extra: bool,
     },
     /// The number that a `[[check]]` has read from its file. The check succeeds with 0.
     FileChecked { check: CheckId, number: i16 },
-    /// Another member's verdicts on a service's backends.
+    /// The verdicts (up, down or unknown) of another member's health checks on the backends of a
+    /// service.
     HealthViews {
         member: MemberId,
         service: ServiceId,
-        /// One verdict for each backend, in the file's order.
+        /// One health verdict for each backend of the service, in the order of the configuration
+        /// file.
         verdicts: Vec<Verdict>,
     },
-    /// An operator override, given on this node or on another one.
+    /// An operator override, such as the drain of a backend or the move of a VIP, given on this
+    /// node or on another one.
     Override {
         target: OverrideTarget,
         entry: Override,
     },
     /// This starting node has received its peers' gossip state, such as operator overrides.
     Synced,
-    /// The bulk syncs of kernel-forwarded connections have changed their state. `None` without a
-    /// service that the kernel forwards.
+    /// The new state of the bulk syncs in which the nodes send each other their kernel-forwarded
+    /// connections. `None` without a service that the kernel forwards.
     Transfers(Option<Transfers>),
     /// The `notify` commands for the present state of a VIP have ended.
     Notified { vip: VipId, has_failed: bool },
@@ -129,7 +138,9 @@ pub enum Input {
         backend: BackendId,
         address: SocketAddr,
     },
-    /// A client has been connected to an address of [`Pool::avoided`](crate::Pool::avoided).
+    /// A client has been connected to a backend's address in
+    /// [`Pool::avoided`](crate::Pool::avoided), that is, one at which an earlier connect had failed
+    /// or was overdue.
     ConnectSucceeded {
         backend: BackendId,
         address: SocketAddr,
@@ -139,37 +150,46 @@ pub enum Input {
         backend: BackendId,
         address: SocketAddr,
     },
-    /// The report of the agent at one address of a backend.
+    /// The result of an agent check (as in HAProxy) at one address of a backend.
     Advised {
         backend: BackendId,
         address: SocketAddr,
         advice: Advice,
-        /// Set if the agent reports the address as down.
+        /// Set if the agent check (as in HAProxy) reports the backend's address as down.
         failure: Option<CheckFailure>,
     },
     /// A service's listeners started or stopped accepting connections.
     Listening { service: ServiceId, listening: bool },
-    /// The result of [`Output::CountConnections`].
+    /// The number of this node's open connections to a VIP, in reply to
+    /// [`Output::CountConnections`].
     ConnectionsCounted { vip: VipId, connections: u64 },
-    /// The guard has carried out these resets of [`Output::CountConnections`].
+    /// The guard has reset the TCP connections of a VIP that `reset` selects, as
+    /// [`Output::CountConnections`] has ordered.
     ResetConfirmed { vip: VipId, reset: Reset },
-    /// The guard has listed some of this node's connections, for the other members.
+    /// The guard has listed some of this node's TCP connections. The core sends the list to the
+    /// other members, which reset these clients if this node dies.
     ConnectionsListed(ConnectionList),
-    /// See [`VipReport::Hidden`].
+    /// The kernel has a VIP's addresses without answering ARP or ND for them, and may have lacked
+    /// them for a while before; see [`VipReport::Hidden`].
     Hidden { vip: VipId },
-    /// The kernel refuses what a VIP needs to drain, so its open connections have ended.
+    /// A released VIP should have kept its open connections (drained), but the kernel doesn't allow
+    /// that. So those connections have ended.
     NotDraining { vip: VipId },
-    /// Whether the kernel refuses the rules that pass packets to other nodes.
+    /// Whether the kernel refuses the rules that pass the packets of unknown connections on to the
+    /// next node.
     RingRefused(bool),
-    /// The verdict of the spread check; see [`VipOrder::SetPeer`].
+    /// The verdict of the spread check, which tests with datagrams whether the packets that another
+    /// node passes on for a VIP reach this node; see [`VipOrder::SetPeer`].
     Reached { vip: VipId, reached: Reached },
     /// The guard holds a VIP, and removes its addresses at `until` unless the hold is renewed.
     Held { vip: VipId, until: Time },
     /// The guard has removed a VIP's addresses after [`VipOrder::Release`].
     Released { vip: VipId },
-    /// The guard lost a VIP without a [`VipOrder::Release`].
+    /// This node has lost the addresses of a VIP without a [`VipOrder::Release`], for example
+    /// because the hold has expired or another program has removed them.
     HoldLost { vip: VipId, cause: Cause },
-    /// The guard has read all replies and sent one more ARP or ND probe.
+    /// The guard has read all replies to earlier probes, and has sent one more ARP or ND probe that
+    /// tests whether another machine uses a VIP's address.
     AddressProbed {
         vip: VipId,
         /// Repeats the time in the probe's order, so that the core can match the two.
@@ -182,7 +202,8 @@ pub enum Input {
     AddressAnswered {
         vip: VipId,
         mac: Mac,
-        /// The address has also just answered by IP (ICMP echo).
+        /// The address has also just answered an ICMP echo request, which confirms that it is in
+        /// use.
         by_ip: bool,
     },
     /// The state of a VIP's interface.
@@ -195,8 +216,8 @@ pub enum Input {
     /// result.
     Neighbour {
         vip: VipId,
-        /// A machine that isn't a member, and from which a packet has just arrived. `None` if no
-        /// machine answers.
+        /// A machine on the VIP's network that isn't a member of the cluster, and from which a
+        /// packet has just arrived. `None` if no machine answers.
         address: Option<IpAddr>,
     },
     /// Whether a gateway on a VIP's interface answers. `None` if it has none.
@@ -206,16 +227,18 @@ pub enum Input {
         number: u64,
         outcome: paths::Outcome,
     },
-    /// The state of this machine's routes and of its conntrack table. It arrives about once a
-    /// second.
+    /// The facts about this machine that the path checks need, such as its routes, listeners and
+    /// the state of its conntrack table. They arrive about once a second.
     Host(paths::Host),
-    /// The proxy's report about its clients. It arrives about once a second, and in each round
-    /// while a path check fails.
+    /// The proxy's report about its clients, which can confirm or contradict a failed path check.
+    /// It arrives about once a second, and in each round of the control loop while a path check
+    /// fails.
     Clients(paths::Clients),
     /// An operator moves a VIP here from a machine outside the cluster: acquire it although its
     /// address is in use. Ignored if a member holds or claims it.
     Adopt(VipId),
-    /// The guard's report about the addresses that a reload has added to a VIP.
+    /// The guard's report about the addresses that a reload has added to a VIP. They are acquired
+    /// separately, like a new VIP, before they become part of its hold.
     Addition { vip: VipId, report: VipReport },
     /// An operator offers a VIP to a machine outside the cluster, such as keepalived, or withdraws
     /// the offer. Meanwhile this node releases the VIP when another machine announces the address,
@@ -223,21 +246,26 @@ pub enum Input {
     Offer { vip: VipId, is_offered: bool },
     /// This node's own IP address has changed.
     OwnAddress(IpAddr),
-    /// The incarnation of the guard that may resign on this node's behalf from now on.
+    /// The id of the run of the guard process that may resign from VIPs on this node's behalf from
+    /// now on.
     GuardIncarnation(Incarnation),
-    /// Whether a guard has started and takes orders.
+    /// Whether a guard, the privileged process that adds and removes addresses, has started and
+    /// takes orders.
     GuardRuns(bool),
-    /// The guard has installed the fence, which stays open only until the present holds end. The
-    /// core has to send a beacon before then.
+    /// The guard has installed the fence, the packet filter that silences a hung node's VIPs. It
+    /// lets packets pass only until the present holds end, so the core has to extend that by a
+    /// beacon (multicast advertisement) before then.
     FenceInstalled,
     /// The daemon's process has not run for about this time.
     Paused(Duration),
-    /// The node is stopping: hand over every VIP and acquire none. A second request ends the
-    /// draining.
+    /// The node is stopping: hand over every VIP and acquire none. A second request ends the wait
+    /// for open connections.
     Shutdown,
-    /// Whether a new daemon is starting that will be a witness. This one hands its VIPs over first.
+    /// Whether an upgrade is starting a new daemon that will be a witness, a node that holds no
+    /// VIP. The present daemon then hands its VIPs over first.
     BecomesWitness(bool),
-    /// The result of [`Output::CountBackendLoads`].
+    /// This node's open connections and waiting clients at each backend, in reply to
+    /// [`Output::CountBackendLoads`].
     BackendLoads(BackendLoads),
 }
 
@@ -274,14 +302,17 @@ impl Input {
     }
 }
 
-/// The gossip values of a member that the roster and the end of overrides depend on.
+/// The values that a member publishes by gossip and that the core needs, to maintain the list of
+/// the cluster's nodes and to end operator overrides whose target is gone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberGossip {
     /// The address of the member's admin server, if other machines can reach it.
     pub admin: Option<SocketAddr>,
-    /// The member's [`Roster::absent`](crate::Roster::absent).
+    /// The nodes that the member has on record but that don't run: its
+    /// [`Roster::absent`](crate::Roster::absent).
     pub absent_nodes: Vec<(MemberId, NodeRecord)>,
-    /// The member's [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).
+    /// The stamps of the operator overrides whose backend, VIP or node the member doesn't have: its
+    /// [`Core::orphaned_overrides`](crate::Core::orphaned_overrides).
     pub orphaned_overrides: BTreeSet<Stamp>,
 }
 
@@ -289,7 +320,7 @@ pub struct MemberGossip {
 /// Nodes are given by their addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transfers {
-    /// The nodes whose connections have all arrived on this node.
+    /// The nodes whose kernel-forwarded connections have all been replicated to this node.
     pub received: BTreeSet<IpAddr>,
     /// The nodes that have acknowledged all of this node's connections. A node that falls behind
     /// leaves this set again.
@@ -298,21 +329,23 @@ pub struct Transfers {
     pub progress: u64,
 }
 
-/// An action for the driver.
+/// An action that the core asks the daemon to carry out, because the core does no I/O itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(
     missing_docs,
     reason = "the description of a variant covers its obvious fields"
 )]
 pub enum Output {
-    /// Send the advertisement to the roster's recipients, and as a beacon over the VIPs' interfaces
-    /// while this node holds any.
+    /// Send this node's advertisement to all known nodes by unicast. While this node holds a VIP,
+    /// also send it by multicast over the VIPs' interfaces, as a beacon.
     Advertise(Advertisement),
     /// Send a message to one member.
     Send { to: MemberId, message: Message },
-    /// An order for the guard.
+    /// Send the guard process an order about a VIP, such as to probe, hold or release its
+    /// addresses.
     Order(VipId, VipOrder),
-    /// The guard needs the new [`shares`](crate::VipInstance::shares) of a VIP.
+    /// Send the guard the new [`shares`](crate::VipInstance::shares) of a VIP, which determine how
+    /// it spreads new connections over the nodes.
     SharesChanged { vip: VipId },
     /// Count the open connections to the addresses of a VIP, and then reset those that `reset`
     /// selects. [`Input::ConnectionsCounted`] returns the number.
@@ -325,20 +358,23 @@ pub enum Output {
     },
     /// Let the guard send a SYN-ACK to these clients of a dead node, so that they get a reset.
     ResetClients(ConnectionList),
-    /// Run exactly these path checks from now on. A running check whose number is in the map
-    /// continues undisturbed.
+    /// Run exactly these path checks (test connections) from now on. The key is the number that
+    /// identifies a check's results. A running check whose number is in the map continues
+    /// undisturbed.
     CheckPaths(BTreeMap<u64, paths::Check>),
-    /// The guard should try to reach this machine on a VIP's network, because another node reaches
-    /// it.
+    /// Let the guard test by ARP or ND whether it reaches this machine on a VIP's network. Another
+    /// node reaches it, so it is a useful test of this node's connectivity.
     TryNeighbour { vip: VipId, address: IpAddr },
-    /// The usable addresses of the backends or their shares have changed.
+    /// The usable addresses of the backends, or their weights in the load balancing, have changed.
+    /// So the proxy needs the new pools.
     PoolsChanged,
-    /// The proxy needs the new [`backend_shares`](crate::Core::backend_shares).
+    /// This node's shares of the backends' cluster-wide `max_connections` have changed. The proxy
+    /// needs the new [`backend_shares`](crate::Core::backend_shares).
     BackendSharesChanged,
-    /// Count this node's clients at each backend, after the proxy has got the latest shares.
-    /// [`Input::BackendLoads`] returns the numbers.
+    /// Count this node's open connections and waiting clients at each backend, after the proxy has
+    /// got its latest shares of the connection limits. [`Input::BackendLoads`] returns the numbers.
     CountBackendLoads,
-    /// The verdict on a backend has changed.
+    /// The health verdict (up, down or unknown) on a backend has changed.
     BackendChanged {
         backend: BackendId,
         change: VerdictChange,
@@ -347,11 +383,13 @@ pub enum Output {
     PauseHealthChecks { backend: BackendId, pause: bool },
     /// An operator override was new to this node and has to reach all members.
     OverrideChanged { entry: Override },
-    /// A member's advertisement and its health views were removed.
+    /// A member has expired, so this node has removed its advertisement and its verdicts on
+    /// backends.
     MemberRemoved { member: MemberId },
-    /// The [roster](crate::Roster) has changed, and perhaps its recipients.
+    /// The [roster](crate::Roster), the list of the cluster's nodes, has changed. The addresses to
+    /// which advertisements go may have changed with it.
     RosterChanged,
-    /// Check all addresses of a backend now.
+    /// Run the health check of all addresses of a backend now.
     CheckBackend { backend: BackendId },
     /// Run a `[[check]]` once now, without a change of its schedule.
     RunCheck { check: CheckId },
@@ -375,8 +413,8 @@ pub enum Claimant {
     Member(MemberId),
 }
 
-/// The side effects that the parts of the core collect during a round: outputs for the driver, and
-/// requests to the core itself.
+/// The side effects that the parts of the core collect during a round of the control loop: outputs
+/// for the daemon to carry out, and requests to the core itself.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Effects {
     pub(crate) outputs: VecDeque<Output>,
@@ -403,15 +441,15 @@ impl Effects {
         }
     }
 
-    /// Marks a change that the status has to show, and that is advertised to the other nodes at
-    /// once.
+    /// Records a change of this node's state that the status has to show, and that is advertised to
+    /// the other nodes at once.
     pub(crate) fn publish_change(&mut self) {
         self.revision += 1;
         self.advertise_now = true;
     }
 
-    /// Marks a change as [`publish_change`](Self::publish_change) does, and lets all VIPs be
-    /// decided again.
+    /// Records a change that concerns the whole node. It is shown and advertised as with
+    /// [`publish_change`](Self::publish_change), and all VIPs are decided again.
     pub(crate) fn publish_node_change(&mut self) {
         self.publish_change();
         self.wakes_all_vips = true;

@@ -1,5 +1,6 @@
-//! The daemon's side of the guard process: its configuration, orders and reports. [`Supervisor`]
-//! decides when it is replaced.
+//! The daemon's side of the guard, the privileged process that adds and removes the VIPs'
+//! addresses: its configuration, orders and reports. [`Supervisor`] decides when the guard is
+//! replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -39,20 +40,22 @@ pub(super) struct GuardSupervisor {
     launcher: Arc<Launcher>,
     /// The running guard. `None` from the loss of a guard to the start of the next one.
     guard: Option<Guard>,
-    /// The VIPs as the guard gets them. Empty on a witness.
+    /// The settings of each VIP for the guard process. Empty on a witness, a node that only votes.
     vips: Vec<GuardVip>,
     routes: Vec<(VipId, Route)>,
-    /// The routes that the next guard has to remove.
+    /// The routes that a reload or an upgrade has taken out of the configuration. The next guard
+    /// process removes them from the kernel.
     former_routes: BTreeSet<Route>,
     shared_ports: Vec<SharedPort>,
     served_ports: Vec<ServedPorts>,
     spread_ports: Vec<ServedPorts>,
     /// The parts of the guard's setup that the kernel has refused, each with the error.
     rejected: BTreeMap<Part, String>,
-    /// Why the guard keeps more privileges than it needs.
+    /// The error that has prevented the guard process from giving up the privileges that it doesn't
+    /// need. `None` if it has reported none.
     unconfined: Option<String>,
-    /// The addresses that a reload has removed or moved to another interface. The next guard
-    /// removes them from their old place.
+    /// The VIP addresses that a reload has removed or moved to another interface. The next guard
+    /// process removes them from their old interface.
     former_addresses: BTreeSet<IpAddr>,
     foreign_addresses: BTreeMap<VipId, ForeignAddress>,
     /// This node's open connections at the `local_ports` of each VIP, from the guard's last
@@ -60,24 +63,28 @@ pub(super) struct GuardSupervisor {
     pub(super) local_connections: BTreeMap<VipId, u64>,
     /// The VIPs to whose subnets this node has no route.
     unknown_subnets: BTreeSet<VipId>,
-    /// Why the guard could not install the fence. `None` while it works.
+    /// Why the guard could not install the fence, the packet filter that blocks this node's VIPs
+    /// when the daemon hangs. `None` while the fence works.
     pub(super) fence_missing: Option<String>,
     /// The MAC addresses of the other nodes, as last sent to the guard.
     nodes: BTreeSet<Mac>,
-    /// The revision of the member list from which `nodes` was computed.
+    /// The revision (a counter of changes) of the member list from which the MAC addresses in
+    /// `nodes` were computed.
     members_revision: Option<u64>,
     /// Whether a service has `forward = "kernel"`, as last sent to the guard.
     has_forwarder: Option<bool>,
     node: Identity,
     pub(super) keyring: Keyring,
     pub(super) instance: Instance,
-    /// The socket that owns the spare nftables tables of the ring and the tunnel, so that they
-    /// outlast a guard.
+    /// The netlink socket that owns the guard's spare nftables tables, copies of the rules that
+    /// pass a VIP's packets to other nodes. The daemon keeps it open so that those tables outlast a
+    /// guard process.
     spare_owner: Option<SpareOwner>,
     timing: Timing,
 }
 
-/// What a new daemon inherits about the guard in an upgrade.
+/// What the old daemon passes to the new one about its guard process in an upgrade: the VIP
+/// addresses and routes that the guard manages, and the error of its packet filter, if any.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SavedGuard {
@@ -92,14 +99,15 @@ pub(super) struct SavedGuard {
 struct ForeignAddress {
     /// The address and its interface, as text for the status.
     location: String,
-    /// Whether the status reports this address: it has come back after a removal, or the guard has
-    /// not removed it.
+    /// Whether the status reports that another program has added this VIP address. That is so if
+    /// the address has come back after a removal, or if the guard has not removed it.
     is_problem: bool,
     found_at: Option<Time>,
 }
 
 impl GuardSupervisor {
-    /// A supervisor without a guard. `interfaces` are those of the VIPs on this node.
+    /// Creates the supervisor without starting a guard process. `interfaces` has the network
+    /// interface of each VIP on this node.
     pub(super) fn new(
         config: &Config,
         interfaces: Vec<String>,
@@ -143,7 +151,8 @@ impl GuardSupervisor {
         self.start_guard(&BTreeMap::new(), core)?.await_start()
     }
 
-    /// Starts a guard process, which continues the `inherited` holds of its predecessor.
+    /// Starts a guard process. `inherited` has the state that it takes over from the previous guard
+    /// for each VIP, such as this node's lease of the VIP.
     fn start_guard(
         &mut self,
         inherited: &BTreeMap<VipId, Inherited>,
@@ -181,8 +190,9 @@ impl GuardSupervisor {
         )?))
     }
 
-    /// Creates the sealer for the guard's resignations. The guard sends under an incarnation of its
-    /// own, which the core advertises to the peers.
+    /// Creates the encryption state for the guard's resignations, the messages with which it gives
+    /// up this node's VIPs if the daemon dies. The guard sends under a random incarnation (a
+    /// process id for the cluster) of its own, which the core advertises to the other nodes.
     fn new_sealer(&self, core: &mut Core) -> Sealer {
         let incarnation = Incarnation(random());
         core.record(Input::GuardIncarnation(incarnation), clock::now());
@@ -190,7 +200,8 @@ impl GuardSupervisor {
             .sealer(Channel::Guard, member_id(&self.node.name), incarnation)
     }
 
-    /// Adds an order for a VIP to those that [`send_orders`](Self::send_orders) sends.
+    /// Queues an order about a VIP for the guard process. [`send_orders`](Self::send_orders) sends
+    /// the queue.
     pub(super) fn order_vip(&mut self, vip: VipId, order: VipOrder) {
         if let VipOrder::Reset(_) = order {
             // The first guard starts before the daemon has changed its user.
@@ -200,7 +211,8 @@ impl GuardSupervisor {
         self.order(&Order::Vip(vip, order));
     }
 
-    /// Sends the guard the shares by which a VIP's new connections are spread over the nodes.
+    /// Queues an order with the proportions in which the guard process has to spread a VIP's new
+    /// connections over the nodes.
     pub(super) fn set_shares(&mut self, vip: &VipInstance) {
         self.order(&Order::SetShares(vip.id(), vip.shares().clone()));
     }
@@ -213,7 +225,7 @@ impl GuardSupervisor {
         }
     }
 
-    /// Stores this node's new address. The guard gets it with the next
+    /// Stores this node's new IP address. The guard process gets it with the next
     /// [`set_peers`](Self::set_peers).
     pub(super) fn set_address(&mut self, address: IpAddr) {
         self.node.address = address;
@@ -243,12 +255,14 @@ impl GuardSupervisor {
         }
     }
 
-    /// Sets the nodes that receive the guard's resignations when this daemon is dead.
+    /// Sets the addresses of the other nodes, to which the guard process announces that this node
+    /// gives up its VIPs if the daemon dies.
     pub(super) fn set_peers(&mut self, peers: Vec<SocketAddr>) {
         self.order(&Order::SetPeers(self.node.address, peers));
     }
 
-    /// Adds an order to those that [`send_orders`](Self::send_orders) sends.
+    /// Queues an order for the guard process, if one is running. [`send_orders`](Self::send_orders)
+    /// sends the queue.
     pub(super) fn order(&mut self, order: &Order) {
         self.with_guard(|guard| guard.add(order));
     }
@@ -260,7 +274,8 @@ impl GuardSupervisor {
         self.supervisor.record_orders_sent(clock::now());
     }
 
-    /// The guard's next reports, if any have arrived.
+    /// Returns the next reports that have arrived from the guard process, without blocking. Empty
+    /// if there are none, or if no guard is running.
     pub(super) fn receive(&mut self) -> Vec<Report> {
         self.with_guard(Guard::receive).unwrap_or_default()
     }
@@ -293,7 +308,8 @@ impl GuardSupervisor {
         }
     }
 
-    /// Stores and logs what a report says, and returns what the core has to handle.
+    /// Stores and logs the content of a report from the guard process. Returns the resulting inputs
+    /// for the core.
     pub(super) fn handle_report(
         &mut self,
         report: Report,
@@ -392,7 +408,8 @@ impl GuardSupervisor {
         inputs
     }
 
-    /// Carries out a decision of the supervisor. True if a new guard has started.
+    /// Carries out a decision about the guard process: requests a heartbeat from it, kills it, or
+    /// starts a new one. Returns true if a new guard has started.
     pub(super) fn carry_out(&mut self, action: SupervisorAction, core: &mut Core) -> bool {
         match action {
             SupervisorAction::Ask => self.order(&Order::RequestHeartbeat),
@@ -412,8 +429,9 @@ impl GuardSupervisor {
         false
     }
 
-    /// Applies a reloaded configuration, and has the guard replaced if its part has changed.
-    /// `interfaces` are those of the VIPs on this node.
+    /// Applies a reloaded configuration. If settings have changed that a guard process gets only at
+    /// its start, the guard will be replaced. `interfaces` has the network interface of each VIP on
+    /// this node.
     pub(super) fn reload(&mut self, config: &Config, interfaces: Vec<String>, core: &Core) {
         let locations = self.places();
         let before = std::mem::replace(&mut self.vips, guard_vips(config, interfaces, &self.node));
@@ -440,7 +458,7 @@ impl GuardSupervisor {
         self.record_former_addresses(&locations);
     }
 
-    /// What the supervisor of a new daemon inherits.
+    /// Returns the state about the guard process that the new daemon needs in an upgrade.
     pub(super) fn save(&self) -> SavedGuard {
         SavedGuard {
             locations: self.places(),
@@ -449,8 +467,9 @@ impl GuardSupervisor {
         }
     }
 
-    /// After an upgrade, makes this daemon's first guard continue the holds of the old daemon's
-    /// guard, and remove what the configuration no longer has.
+    /// Restores the state that the old daemon has `saved` in an upgrade. This daemon's first guard
+    /// process then keeps the VIPs of the old guard, and removes the addresses and routes that the
+    /// configuration no longer has.
     pub(super) fn restore(&mut self, saved: SavedGuard, core: &Core) {
         self.fence_missing = saved.fence_missing;
         self.record_former_routes(&saved.routes);
@@ -458,8 +477,9 @@ impl GuardSupervisor {
         self.supervisor.take_over(core, clock::now());
     }
 
-    /// Adds copies of the sockets that have to outlast an upgrade: the one that reserves the
-    /// instance number, and the owner of the spare tables.
+    /// Adds copies of two sockets to the `sockets` for a new daemon, because they have to stay open
+    /// during an upgrade: the one that reserves this daemon's instance number, and the one that
+    /// owns the guard's spare nftables tables.
     pub(super) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
         if let Some(socket) = self.instance.socket() {
             sockets.add_copy(Purpose::Instance, socket)?;
@@ -470,7 +490,9 @@ impl GuardSupervisor {
         Ok(())
     }
 
-    /// Takes over the socket that owns the guard's spare nftables tables from the old daemon.
+    /// In an upgrade, takes over the old daemon's netlink socket that owns the guard's spare
+    /// nftables tables. These copies of the guard's rules exist only as long as that socket is
+    /// open.
     pub(super) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         let inherited = sockets
             .take(&Purpose::SpareOwner(Role::Guard))
@@ -478,8 +500,8 @@ impl GuardSupervisor {
         self.spare_owner = inherited.or(self.spare_owner.take());
     }
 
-    /// Lets the next guard remove those of the routes `before` that the configuration no longer
-    /// has.
+    /// Records the routes in `before` that the current configuration no longer has, so that the
+    /// next guard process removes them from the kernel.
     fn record_former_routes(&mut self, before: &[(VipId, Route)]) {
         let former = before.iter().filter(|route| !self.routes.contains(route));
         self.former_routes.extend(former.map(|(_, route)| route));
@@ -552,7 +574,8 @@ impl GuardSupervisor {
         self.foreign_addresses.get(&vip)?.problem()
     }
 
-    /// Ends the supervision, but not the guard.
+    /// Consumes the supervisor and returns the guard process, which keeps running. `None` if there
+    /// is no guard at the moment.
     pub(super) fn into_guard(self) -> Option<Guard> {
         self.guard
     }

@@ -1,5 +1,5 @@
 //! Support for time-critical work: the monotonic clock, real-time priorities and locked memory for
-//! the guard and the driver.
+//! the guard process and the daemon's control loop.
 
 use std::io;
 
@@ -8,11 +8,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use chinthe_core::Time;
 
-/// The real-time priority of the driver: below the kernel's interrupt threads (50), above all
-/// ordinary processes.
+/// The real-time priority of the driver, the thread that runs the daemon's control loop: below the
+/// kernel's interrupt threads (50), above all ordinary processes.
 pub const DRIVER_PRIORITY: i32 = 10;
-/// The real-time priority of the guard. It has to remove an address on time even if the driver is
-/// busy.
+/// The real-time priority of the guard process. It is above that of the daemon's control loop,
+/// because the guard has to remove a VIP's address on time even if that loop is busy.
 pub(crate) const GUARD_PRIORITY: i32 = 11;
 
 /// The time of the monotonic clock, which is the same in all processes.

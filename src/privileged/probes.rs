@@ -20,7 +20,8 @@ use crate::netlink::{
     request,
 };
 
-/// Whether the kernel has the hook that the fence needs.
+/// Whether the kernel has the nftables egress hook. The fence, the packet filter that silences the
+/// VIPs of a hung node, needs it.
 pub fn has_egress_hook() -> io::Result<bool> {
     accepts(|name| {
         let mut table = Batch::rewrite(Family::Netdev, name, "");
@@ -32,12 +33,14 @@ pub fn has_egress_hook() -> io::Result<bool> {
     })
 }
 
-/// Whether the kernel has all expressions that the rules of the ring use.
+/// Whether the kernel has all nftables expressions for the rules of the ring, which pass the
+/// packets of unknown connections to the next node.
 pub fn has_ring_expressions() -> io::Result<bool> {
     accepts(ring::example_table)
 }
 
-/// Whether a table can have an owner, as the spare tables do.
+/// Whether the kernel supports nftables tables with the flag `owner`. The spare tables use it to
+/// survive `nft flush ruleset`.
 pub fn has_table_owners() -> io::Result<bool> {
     accepts(|name| Batch::rewrite(Family::Inet, &name.spare(), ""))
 }
@@ -53,7 +56,8 @@ fn accepts(table: fn(&TableName) -> Batch) -> io::Result<bool> {
     }
 }
 
-/// Adds a table, and removes it in the same transaction.
+/// Tests whether the kernel accepts an nftables table: adds the table, and removes it in the same
+/// transaction.
 fn try_table(table: fn(&TableName) -> Batch) -> io::Result<()> {
     let mut batch = table(&TableName::new("chinthe_dry_run"));
     batch.add(Operation::RemoveTable, &Attributes::new());

@@ -20,16 +20,19 @@ use crate::model::{
 use crate::node::NodeState;
 use crate::vip::VipInstance;
 
-/// A backup sends its advertisement right after the holder's. This is how much longer than an
-/// interval it waits for that one, in tenths of an interval.
+/// How much longer than an interval a backup waits for the holder's advertisement, in tenths of an
+/// interval. A backup sends its own advertisement right after the holder's, so that the nodes wake
+/// only once.
 const WAIT_FOR_HOLDER: u32 = 1;
 /// How much earlier than after an interval a backup may advertise together with the holder, in
 /// tenths of an interval. The value is low because there may be several holders.
 const EARLY_WITH_HOLDER: u32 = 2;
 /// The longest advertised interval, as a multiple of the configured one.
 const LONGEST_INTERVAL: u32 = 5;
-/// While missing grants prevent beacons, the guard is ordered to extend the fence itself, but only
-/// if that gains more than this time. Usually the next grants allow a beacon within a millisecond.
+/// The least gain for which the guard is ordered to keep the fence (the packet filter that silences
+/// a hung node's VIPs) open for longer. Such an order is needed while late votes prevent the
+/// beacons (multicast advertisements) that normally do so. Usually the next votes allow a beacon
+/// within a millisecond.
 const FENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The schedule of this node's advertisements, and of the renewals of its holds.
@@ -38,26 +41,28 @@ pub(super) struct Advertiser {
     /// The interval that the advertisements announce. Longer than the configured one for a backup
     /// in a large cluster.
     interval: Duration,
-    /// The incarnation of this node's guard.
+    /// The id of this run of the node's guard process, which may resign on the daemon's behalf.
     pub(super) guard: Incarnation,
     /// The number of the last advertisement that went to all members.
     pub(super) broadcast_sequence: u64,
     /// When the next regular advertisement is due.
     pub(super) advertise_at: Time,
-    /// A beacon, which keeps the fence open, has to be sent as soon as one is allowed. With a long
-    /// interval the next regular one would be too late.
+    /// A beacon (multicast advertisement) has to be sent as soon as one is allowed. Without beacons
+    /// the fence blocks this node's VIPs, and with a long interval the next regular one would be
+    /// too late.
     pub(super) is_beacon_due: bool,
-    /// Set while a beacon is planned but not sent: when the fence closes if it isn't sent after
-    /// all.
+    /// When the fence starts to block this node's VIPs if the planned beacon (multicast
+    /// advertisement) isn't sent after all. `None` unless a beacon is planned and not sent yet.
     fence_without_beacon: Option<Time>,
     /// When another node last advertised that it holds a VIP.
     holder_seen_at: Option<Time>,
-    /// When the guard's holds have to be renewed.
+    /// When the holds (the leases of this node's VIPs at the guard) have to be renewed next.
     renew_holds_at: Time,
 }
 
-/// Whether this node may send a beacon, a multicast advertisement, to keep its fence open. It
-/// may if it holds a VIP, and its grants outlast the time for which the beacon opens the fence.
+/// Whether this node may send a beacon: a multicast advertisement that keeps its fence (the packet
+/// filter that silences a hung node's VIPs) open. It may if it holds a VIP, and if the majority's
+/// votes, where needed, outlast the time for which the beacon opens the fence.
 pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     let mut held = vips.iter().filter(|vip| vip.is_holding()).peekable();
     let fence_closes_at = now + node.timing.fence();
@@ -69,12 +74,13 @@ pub(super) fn may_beacon(node: &NodeState, vips: &[VipInstance], now: Time) -> b
     held.peek().is_some() && held.all(is_granted)
 }
 
-/// Whether this node sends beacons although it holds no VIP, because it may have connections of one.
-/// A holder whose firewall drops the unicast messages would otherwise count this node as dead, and
-/// reset them.
+/// Whether this node sends beacons (multicast advertisements) although it holds no VIP, because it
+/// may still have connections of one. A holder whose firewall drops the unicast messages would
+/// otherwise count this node as dead, and reset those connections.
 ///
-/// Such a beacon must keep no fence open. With a majority none is sent: that holder loses its votes
-/// before it resets anything, and the end of its fence must depend on its grants alone.
+/// Such a beacon must not unblock any address, so it is sent only after this node's fence has
+/// closed. With a majority none is sent: that holder loses its votes before it resets anything, and
+/// the end of its fence must depend on its grants alone.
 fn may_beacon_for_ring(node: &NodeState, vips: &[VipInstance], now: Time) -> bool {
     node.quorum.is_none()
         && now >= node.fence_closes_at
@@ -92,13 +98,14 @@ impl Advertiser {
         }
     }
 
-    /// When [`update`](Self::update) is due.
+    /// When [`advertise_and_renew_if_due`](Self::advertise_and_renew_if_due) has to be called next:
+    /// for the next advertisement, or for the renewal of the holds.
     pub(super) fn deadline(&self) -> Time {
         self.advertise_at.min(self.renew_holds_at)
     }
 
-    /// Advertises together with a holder whose advertisement has just arrived, if this node's next
-    /// one is nearly due.
+    /// Records that a holder's advertisement has just arrived. If this backup's next advertisement
+    /// is nearly due, it becomes due now, so that the nodes handle both in one wake-up.
     pub(super) fn join_holder(&mut self, node: &NodeState, vips: &[VipInstance], now: Time) {
         self.holder_seen_at = Some(now);
         let nearly_due = now + node.timing.interval * (WAIT_FOR_HOLDER + EARLY_WITH_HOLDER) / 10;
@@ -116,7 +123,8 @@ impl Advertiser {
             && vips.iter().all(VipInstance::is_passive)
     }
 
-    /// Sends an advertisement and renews the holds, if they are due.
+    /// Sends an advertisement, and orders the guard to renew the holds (leases) of this node's
+    /// VIPs, each if it is due.
     pub(super) fn update(
         &mut self,
         node: &mut NodeState,
@@ -149,9 +157,10 @@ impl Advertiser {
         self.schedule_next(node, vips, now);
     }
 
-    /// Whether the planned beacon may still go with the advertisement that leaves now. If the
-    /// process has paused since the decision, the grants can be too short by now, or the fence can
-    /// have closed.
+    /// Returns whether the advertisement that leaves now may also go out as a beacon, the multicast
+    /// copy that keeps the fence open. If the process has paused since the beacon was planned, the
+    /// majority's votes can be too short by now, or the fence can have closed. The beacon then
+    /// stays due.
     pub(super) fn take_beacon(
         &mut self,
         node: &mut NodeState,
@@ -183,7 +192,8 @@ impl Advertiser {
         self.advertise_at = self.advertise_at.min(now + interval);
     }
 
-    /// An advertisement to all members. Its number lets them measure the packet loss.
+    /// Builds the next advertisement to all members. Its `broadcast_sequence` lets them measure the
+    /// packet loss.
     pub(super) fn broadcast(
         &mut self,
         node: &mut NodeState,
@@ -197,7 +207,7 @@ impl Advertiser {
         }
     }
 
-    /// An advertisement to a single member.
+    /// Builds an advertisement for a single member, with the next sequence number.
     pub(super) fn unicast(
         &self,
         node: &mut NodeState,
@@ -208,7 +218,8 @@ impl Advertiser {
         self.current(node, vips, now)
     }
 
-    /// This node's state, with the sequence number of its last advertisement.
+    /// Builds an advertisement of this node's present state without using up a sequence number: it
+    /// has that of the last advertisement.
     pub(super) fn current(
         &self,
         node: &NodeState,
@@ -255,8 +266,9 @@ impl Advertiser {
     }
 }
 
-/// The states of this node's ports. A holder still reports that a crashed program binds only the VIP.
-/// Otherwise a backup that starts meanwhile would count its own missing listener as a fault.
+/// The states of this node's listening ports, for its advertisement. If a program that listened
+/// only at a held VIP has crashed, the holder still reports that it binds only the VIP. Otherwise a
+/// backup that starts meanwhile would count its own missing listener as a fault.
 fn listeners(node: &NodeState, vips: &[VipInstance]) -> Listeners {
     let measured = &node.paths.host.listeners;
     let mut listeners = measured.clone();
@@ -272,8 +284,9 @@ fn listeners(node: &NodeState, vips: &[VipInstance]) -> Listeners {
     listeners.advertised()
 }
 
-/// Orders the guard to renew the holds. While late grants prevent beacons, it also orders the guard
-/// to keep the fence open for as long as the present grants last.
+/// Orders the guard to renew the holds (leases) of the VIPs that this node holds. Late votes can
+/// prevent the beacons that keep the fence open. Then the order also keeps the fence open, for as
+/// long as the present votes last.
 fn renew_holds(node: &mut NodeState, vips: &[VipInstance], now: Time, effects: &mut Effects) {
     let held = vips.iter().filter(|vip| vip.is_holding());
     let holds: Vec<_> = held

@@ -1,4 +1,5 @@
-//! Which VIPs a round of the control loop decides.
+//! The schedule that selects the VIPs for which a round of the control loop runs election and
+//! policy.
 //!
 //! Nearly all inputs repeat what is known: each member advertises the same state, and the guard
 //! confirms each renewal of a hold. So a VIP in a stable state *rests*, and rounds skip it until
@@ -17,44 +18,47 @@ use std::time::Duration;
 use crate::model::Time;
 use crate::model::timing::LONGEST_SLEEP;
 
-/// After a change, a VIP is decided in every round for this long, because one decision can lead to
-/// the next, for example in a group.
+/// For how long after a change a VIP is decided in every round of the control loop. One decision
+/// can lead to the next, for example in a group of VIPs.
 const SETTLING_TIME: Duration = LONGEST_SLEEP;
 
-/// When each VIP needs a decision. VIPs are given by their position in the configuration.
+/// The schedule of when the control loop has to run election and policy for each VIP, so that it
+/// can skip the stable ones. VIPs are given by their position in the configuration.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Agenda {
     entries: Vec<Entry>,
-    /// When all VIPs were last woken.
+    /// When a change last made all VIPs due for a decision.
     woken_at: Time,
-    /// The earliest `rests_until` and `deadline` of all entries. With them, a round in which no VIP
-    /// is due reads no entry.
+    /// The earliest `rests_until` of all entries. Before this time no VIP is due for a decision, so
+    /// a round of the control loop needs to read no entry.
     rests_until: Time,
     deadline: Option<Time>,
-    /// The number of decisions about VIPs so far.
+    /// How often the control loop has run election and policy for a VIP so far, summed over all
+    /// VIPs.
     pub(super) decisions: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
     woken_at: Time,
-    /// Rounds skip the VIP until this time.
+    /// The rounds of the control loop make no decision about the VIP until this time.
     rests_until: Time,
     /// The control loop has to wake for this VIP at this time.
     deadline: Option<Time>,
 }
 
-/// A VIP that a round has decided.
+/// A VIP for which a round of the control loop has just run election and policy, and the times at
+/// which it needs that again.
 pub(super) struct Decided {
     /// The VIP's position in the configuration.
     pub(super) vip: usize,
-    /// Until when rounds may skip the VIP.
+    /// Until when the rounds of the control loop may skip the VIP, unless an input concerns it.
     pub(super) rests_until: Time,
     pub(super) deadline: Option<Time>,
 }
 
 impl Agenda {
-    /// Starts anew with this many VIPs, all of which are due for a decision.
+    /// Replaces the schedule by one for `vips` VIPs, all of which are due for a decision.
     pub(super) fn reset(&mut self, vips: usize, now: Time) {
         self.entries = vec![Entry::default(); vips];
         self.deadline = None;
@@ -76,7 +80,7 @@ impl Agenda {
         self.rests_until = Time::ZERO;
     }
 
-    /// The VIPs that need a decision, in their order.
+    /// The positions of the VIPs that need a decision at `now`, in ascending order.
     pub(super) fn due(&self, now: Time) -> Vec<usize> {
         let entries = if now < self.rests_until {
             &[]
@@ -88,7 +92,7 @@ impl Agenda {
             .collect()
     }
 
-    /// Records the results of a round.
+    /// Schedules the next decision of each VIP that this round of the control loop has decided.
     pub(super) fn record(&mut self, decided: impl Iterator<Item = Decided>, now: Time) {
         for Decided {
             vip,
@@ -122,7 +126,7 @@ impl Agenda {
         self.deadline = self.entries.iter().filter_map(|entry| entry.deadline).min();
     }
 
-    /// The earliest deadline of a VIP.
+    /// The earliest time at which the control loop has to wake for a timer of any VIP.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.deadline
     }

@@ -1,10 +1,11 @@
-//! A guard without delays and faults, for the tests of a core.
+//! A stand-in for the guard process that has no delays and no faults, for the tests of a core.
 
 use crate::event::{Input, Output};
 use crate::guard::VipOrder;
 
-/// The answer of a guard that does at once what it is asked to do, on a network where no other
-/// machine has the address.
+/// For tests: the input with which a faultless guard process would answer an output of the core at
+/// once, on a network where no other machine has the address. `None` if the output gets no answer
+/// from the guard.
 pub fn ideal_answer(output: &Output) -> Option<Input> {
     let (vip, order) = match *output {
         Output::Order(vip, order) => (vip, order),

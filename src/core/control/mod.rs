@@ -1,4 +1,5 @@
-//! The control loop: [`Core`] records the inputs, and lets all other parts decide.
+//! [`Core`], the state machine of one node. It records each input in the part that it concerns, and
+//! lets elections, policy and limits decide once in each round of the control loop.
 
 mod advertise;
 mod agenda;
@@ -46,18 +47,20 @@ use crate::policy::{self, Contribution, NodeOrder, VipIndicators, group, placeme
 use crate::services::{Backend, CheckResult, CheckRun, Health, Pool, Pools, Reach, Service};
 use crate::vip::VipInstance;
 
-/// All state and decisions of one node. The driver records inputs, calls [`decide`](Self::decide),
-/// and carries out the outputs.
+/// All state and decisions of one node. The driver (the daemon's control loop, which does all I/O)
+/// records inputs, calls [`decide`](Self::decide), and carries out the outputs.
 #[derive(Debug, Clone)]
 pub struct Core {
     node: NodeState,
     /// The VIPs, in the configuration's order.
     pub(crate) vips: Vec<VipInstance>,
     vip_positions: BTreeMap<VipId, usize>,
-    /// The highest term of the VIPs that reloads have removed. The terms of a new VIP begin there
-    /// (R24 of `PROTOCOL.md`).
+    /// The highest term (number of a hold) of the VIPs that reloads have removed. The terms of a
+    /// new VIP begin above it, so that a late resignation can't end a new hold (R24 of
+    /// `PROTOCOL.md`).
     removed_term: u32,
-    /// When the overrides have to be applied: at once after a change, or when one of them expires.
+    /// When the operator overrides (drain, maint, move) have to be applied next: at once after a
+    /// change, or when one of them expires.
     apply_overrides_at: Option<Time>,
     orphans: Orphans,
     advertiser: Advertiser,
@@ -65,7 +68,8 @@ pub struct Core {
     /// The members that get a unicast advertisement after the next decision, for example as the
     /// reply to a query.
     awaiting_reply: BTreeSet<MemberId>,
-    /// Something was recorded since the last decision.
+    /// An input or a reload was recorded since the last call of `decide`, so the next one is due at
+    /// once.
     has_news: bool,
     /// A VIP was removed or its addresses have changed, so the supervisor has to start a new guard.
     needs_new_guard: bool,
@@ -109,7 +113,8 @@ impl Core {
         core
     }
 
-    /// Derives from the configuration which indicators each VIP has.
+    /// Derives from the configuration the indicators of each VIP: the things that each node
+    /// measures about itself to compare it with the others, such as gateway, services and ports.
     fn assign_indicators(&mut self, now: Time) {
         let settings = || self.vips.iter().map(VipInstance::settings);
         let groups = VipIndicators::of_groups(settings(), &self.node.settings.services);
@@ -164,8 +169,8 @@ impl Core {
         self.has_news = true;
     }
 
-    /// Keeps the votes for the addresses that a reload has taken from their VIPs, until a new guard
-    /// has removed them (R23 of `PROTOCOL.md`).
+    /// Keeps requesting the majority's votes for the addresses that a reload has removed from their
+    /// VIPs, until a new guard has removed them from the kernel (R23 of `PROTOCOL.md`).
     fn retire_votes(&mut self) {
         let of_vips = self.vips.iter().flat_map(|vip| {
             let addresses = vip.settings().addresses.iter();
@@ -183,8 +188,8 @@ impl Core {
         self.decide(now);
     }
 
-    /// Passes an input to the part that it concerns. Most consequences wait for
-    /// [`decide`](Self::decide). `now` never goes back.
+    /// Stores an input in the part of the core that it concerns. Most consequences wait for
+    /// [`decide`](Self::decide). `now` must not be earlier than in the previous call.
     pub fn record(&mut self, input: Input, now: Time) {
         self.has_news = true;
         self.effects.wakes_all_vips |= input.always_concerns_all_vips();
@@ -469,7 +474,8 @@ impl Core {
         }
     }
 
-    /// The leader of a group has the state of all its programs.
+    /// Records whether the `notify` commands of `vip` have failed. For a VIP in a group the result
+    /// is stored at the group's leader, which keeps the results of all VIPs in the group.
     fn record_notify(&mut self, vip: VipId, has_failed: bool, now: Time) {
         if let Some(leader) = self.vip(vip).map(|vip| vip.settings().elected_as()) {
             self.with_vip(leader, now, |leader, _| {
@@ -508,7 +514,7 @@ impl Core {
         let services = &mut self.node.services;
         if had_link && any_link(&self.vips) {
             // This link has just returned, and the node may not reach its backends yet. That needs
-            // no note during a round of health checks, because the node isn't ready then anyway: it
+            // no note during a sweep of health checks, because the node isn't ready then anyway: it
             // has just started, or all its links have returned together.
             if before.ineligibility().is_some() && services.is_round_complete() {
                 self.vips[index].candidate.link_returned_at = Some(now);
@@ -523,12 +529,14 @@ impl Core {
         }
     }
 
-    /// The next action for the driver, if there is one.
+    /// Removes and returns the oldest queued action that the caller has to carry out, such as
+    /// sending a message. `None` if the queue is empty.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.effects.outputs.pop_front()
     }
 
-    /// An advertisement for a node that has just appeared. The driver sends it at once.
+    /// Builds an advertisement to all members outside the regular schedule, for example for a node
+    /// that has just appeared. The caller sends it at once.
     pub fn introduce(&mut self, now: Time) -> Advertisement {
         self.advertiser.broadcast(&mut self.node, &self.vips, now)
     }
@@ -605,8 +613,9 @@ impl Core {
         self.reset_waiting_clients(now);
     }
 
-    /// Lets the guard reset the clients of dead nodes, at the VIPs that this node holds. While a
-    /// ring is in doubt, the kernel would drop the clients' replies.
+    /// Orders the guard to provoke TCP resets for the clients of dead nodes, at the VIPs that this
+    /// node holds. A VIP is skipped while its ring (the nodes that pass its packets on) may be
+    /// incomplete, because the kernel then drops the clients' replies instead of resetting them.
     fn reset_waiting_clients(&mut self, now: Time) {
         let resets = |id| {
             let vip = self.vip_positions.get(&id).map(|at| &self.vips[*at]);
@@ -620,7 +629,8 @@ impl Core {
         }
     }
 
-    /// Adds the rest of their groups to some positions of VIPs.
+    /// Extends `due`, a sorted list of positions in `self.vips`, by all VIPs that are in a group
+    /// with one of the listed VIPs.
     fn with_groups(&self, mut due: Vec<usize>) -> Vec<usize> {
         let leader = |at: &usize| self.vips[*at].settings().leader;
         let leaders: BTreeSet<VipId> = due.iter().filter_map(leader).collect();
@@ -633,7 +643,9 @@ impl Core {
         due
     }
 
-    /// Updates this node's results of the indicators, before the VIPs at the positions `due` compare them.
+    /// Updates this node's results of the indicators (gateway, services, checks, ports), before the
+    /// VIPs at the positions `due` compare them with those of other nodes. Without `has_news`, no
+    /// verdict has changed on any node.
     fn update_results(&mut self, due: &[usize], has_news: bool, now: Time) {
         for index in due {
             let mut samples = Vec::new();
@@ -651,8 +663,8 @@ impl Core {
         results.update(has_news, services, members, now, &mut self.effects);
     }
 
-    /// Decides the VIPs at the sorted positions `due`, and a VIP with `placement = "spread"` that has
-    /// to move.
+    /// Runs election and policy for the VIPs at the sorted positions `due`. A VIP with
+    /// `placement = "spread"` that has to move to balance the nodes is decided, too.
     fn decide_vips(&mut self, mut due: Vec<usize>, now: Time) {
         let context = self.node.context(now);
         let mut grouped = Vec::new();
@@ -702,7 +714,8 @@ impl Core {
         self.agenda.record(decided, now);
     }
 
-    /// Adapts the path checks to the holders, and passes their results to the policy.
+    /// Plans the path checks (test connections to other nodes) for the present holders of the VIPs,
+    /// and passes their latest results to each VIP's policy.
     fn update_paths(&mut self, now: Time) {
         let revision = self.revision();
         let context = self.node.context(now);
@@ -775,7 +788,8 @@ impl Core {
         self.with_vip(vip, now, |vip, context| vip.in_election(context, step));
     }
 
-    /// Wakes a VIP, runs `step` on its record, and carries out the actions that follow.
+    /// Runs `step` on the state of a VIP, queues the outputs that follow, and makes the next round
+    /// decide that VIP. Does nothing if the VIP isn't configured.
     fn with_vip(
         &mut self,
         vip: VipId,
@@ -799,6 +813,8 @@ impl Core {
         let was_holding = vip.is_holding();
         let had_addition = vip.addition.is_some();
         step(vip, &self.node.context(now));
+        // While added addresses were acquired separately, the guard had them as a VIP of their own.
+        // The VIPs of a guard never change, so the end of that needs a new guard.
         self.needs_new_guard |= had_addition && vip.addition.is_none();
         if vip.advertised_summary() != summary {
             self.effects.publish_change();
@@ -846,7 +862,7 @@ impl Core {
     }
 }
 
-/// What the driver, status and tests read.
+/// The methods by which the driver, the status report and tests query the state of the core.
 impl Core {
     /// Whether this node may hold VIPs: it can serve clients and isn't stopping.
     pub fn is_ready(&self) -> bool {
@@ -865,8 +881,8 @@ impl Core {
         self.quorum().is_some() && !self.node.can_vote
     }
 
-    /// Whether the process can end: every VIP is released, and the running members have
-    /// acknowledged that.
+    /// Whether a requested stop is complete, so that the process can end: every VIP is released,
+    /// and the running members have acknowledged the resignations.
     pub fn is_stopped(&self) -> bool {
         let has_released = self
             .vips
@@ -880,13 +896,15 @@ impl Core {
         self.node.stop.is_some() && has_released && !recipients.any(is_awaited)
     }
 
-    /// Whether the driver also sends the current advertisement as a beacon, by multicast, which
-    /// keeps the fence open. Call this right before sending.
+    /// Returns whether the advertisement that leaves now also goes out as a beacon. A beacon is a
+    /// multicast copy that keeps the fence (the packet filter that silences a hung node's VIPs)
+    /// open. Call this right before sending, because a process pause can void a planned beacon.
     pub fn take_beacon(&mut self, now: Time) -> bool {
         self.advertiser.take_beacon(&mut self.node, &self.vips, now)
     }
 
-    /// The holder of a VIP, if this node knows one that may be alive.
+    /// The node that holds a VIP, which can be this one. `None` if no holder is known, or the last
+    /// one has resigned or counts as dead.
     pub fn holder(&self, vip: VipId, now: Time) -> Option<MemberId> {
         self.vip(vip)?.holder(&self.node.context(now))
     }
@@ -908,7 +926,8 @@ impl Core {
             .is_some_and(|vip| vip.election.is_address_answered())
     }
 
-    /// Whether this node holds a VIP, the path checks of it or of its group fail, and no starting program
+    /// Whether the `notify` commands of a VIP should run again: this node holds the VIP, other
+    /// nodes' path checks of the VIP or its group fail, and no program that is still starting
     /// explains that.
     pub(crate) fn needs_repeated_notify(&self, vip: VipId, now: Time) -> bool {
         let leader = self
@@ -920,8 +939,9 @@ impl Core {
             .is_some_and(|vip| vip.candidate.path.needs_repeated_notify(now))
     }
 
-    /// The addresses of `local_ports` at which no program on this holder has listened for some seconds,
-    /// while no other node checks the VIP. The path checks of another node would show that.
+    /// The addresses of a VIP's `local_ports` at which no local program has listened for some
+    /// seconds. Empty unless this node holds the VIP and no other node has a path check verdict on
+    /// it, because such a verdict would already show the fault.
     pub fn unchecked_missing_listeners(&self, vip: &VipInstance) -> Vec<SocketAddr> {
         let Some(leader) = self.vip(vip.settings().elected_as()) else {
             return Vec::new();
@@ -940,22 +960,23 @@ impl Core {
         indicators.missing_listeners(&self.node.context(now))
     }
 
-    /// This node's path checks.
+    /// This node's path checks (test connections to VIPs, other nodes and backends), with their
+    /// latest results.
     pub fn paths(&self) -> &paths::Paths {
         &self.node.paths
     }
 
-    /// The addresses that this node holds, and at which no path check gets an answer. The driver
-    /// reports whether clients are served there.
+    /// The addresses of the VIPs that this node holds and at which no port answers the path checks
+    /// of other nodes. The driver reports whether real clients are served there all the same.
     pub fn silent_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let candidates = self.vips.iter().map(|vip| &vip.candidate);
         let silent = candidates.filter(|own| own.path.is_silent());
         silent.flat_map(|own| own.indicators.addresses.iter().copied())
     }
 
-    /// Why an eligible node holds a VIP or doesn't, with the remaining time of its wait, or zero.
-    /// `None` if the node doesn't advertise the VIP. For a VIP in a group, this is the reason for the
-    /// group's leader.
+    /// Why the eligible `node` holds a VIP or doesn't, with the time that it still has to wait for
+    /// the VIP, or zero. `None` if the node doesn't advertise the VIP. For a VIP in a group, this
+    /// is the reason for the group's leader.
     pub fn reason(&self, vip: VipId, node: MemberId, now: Time) -> Option<(Reason, Duration)> {
         let vip = self.vip(vip)?.settings().elected_as();
         let advertised = |id| {
@@ -979,8 +1000,8 @@ impl Core {
         Some((reason, Duration::from_secs(seconds.into())))
     }
 
-    /// Whether the configuration file of `node` is older than that of `other`. Either can be this node.
-    /// False if the age of a file is unknown.
+    /// Whether the configuration file of `node` is older than that of `other`. Either can be this
+    /// node. False if the age of a file is unknown.
     pub fn has_older_file(&self, node: MemberId, other: MemberId) -> bool {
         let file_of = |id| {
             if id == self.node.settings.me {
@@ -994,7 +1015,9 @@ impl Core {
         }
     }
 
-    /// The failed indicators that are faults of a VIP on a node, as far as this node's file has them.
+    /// The faults that count against `node` as a holder of a VIP: the indicators (gateway, service,
+    /// listener, port and so on) that fail there. Only those that this node's configuration has for
+    /// the VIP are listed.
     pub fn faults(&self, vip: VipId, node: MemberId, now: Time) -> Vec<Indicator> {
         let context = self.node.context(now);
         let fails = |id| match self.members().get(node) {
@@ -1009,7 +1032,8 @@ impl Core {
             .collect()
     }
 
-    /// The nodes that would get a VIP from this holder but for their back-off, each with its end.
+    /// The nodes to which this holder would hand a VIP back, but which wait out a back-off because
+    /// they have lost it too often. Each comes with the time at which its back-off ends.
     pub fn backed_off(&self, vip: VipId, now: Time) -> Vec<(MemberId, Time)> {
         let context = self.node.context(now);
         let vips = self.vip(vip).into_iter();
@@ -1020,7 +1044,8 @@ impl Core {
             .collect()
     }
 
-    /// Whether the path checks of other nodes suggest a fault on this one.
+    /// Whether the path checks (test connections) of other nodes suggest that clients can't reach a
+    /// port of this node, for example because of its firewall.
     pub fn is_unreachable(&self) -> bool {
         let paths = &self.node.paths;
         let has_closed_port = paths.abilities.count_closed_ports() > 0;
@@ -1038,14 +1063,16 @@ impl Core {
         Some(self.vip(vip)?.advertisement(&self.node.context(now)))
     }
 
-    /// What a tracked service or check contributes to this node's candidacy for a VIP.
+    /// What a tracked service or check contributes to this node's priority or eligibility for a
+    /// VIP. `None` if the VIP doesn't track it.
     pub fn contribution(&self, vip: VipId, tracked: Tracked) -> Option<Contribution> {
         let track = &self.vip(vip)?.settings().track;
         let (_, weight) = track.iter().find(|(known, _)| *known == tracked)?;
         Some(policy::contribution(tracked, *weight, &self.node.services))
     }
 
-    /// The part of a service's backends that this node or a member reaches.
+    /// How many of a service's backends count, and how many of them `node` has lost although
+    /// another node reaches them. `node` can be this node or a member.
     pub fn reach(&self, service: &Service, node: MemberId, now: Time) -> Reach {
         if node == self.node.settings.me {
             return service.reach();
@@ -1053,8 +1080,9 @@ impl Core {
         service.reach_of(node, self.node.peers(now))
     }
 
-    /// The running nodes that have [lost](Backend::is_lost) the backend at a position in its service.
-    /// This node can be one of them.
+    /// The running nodes that have [lost](Backend::is_lost) a backend: their checks of it keep
+    /// failing while another node reaches it. `position` is the backend's index in `service`. This
+    /// node can be one of them.
     pub fn lost_on(&self, service: &Service, position: usize, now: Time) -> Vec<MemberId> {
         let peers = self.node.peers(now);
         let running = self.members().alive_or_suspect(now).map(|(id, _)| id);
@@ -1068,8 +1096,8 @@ impl Core {
         nodes
     }
 
-    /// The order of the running nodes, to find out which of them each VIP can do without, and where
-    /// it can be moved.
+    /// A snapshot that ranks the running nodes for each VIP, by their advertisements. It shows
+    /// which node could take a VIP over, and whether an operator's move is possible.
     pub fn order(&self, now: Time) -> NodeOrder<'_> {
         let mut own = self.advertiser.current(&self.node, &self.vips, now);
         own.vips.sort_unstable_by_key(|vip| vip.vip);
@@ -1090,7 +1118,8 @@ impl Core {
         )
     }
 
-    /// Whether a node is this one, or a member that is alive or suspect.
+    /// Whether `node` is this node, or a member that is alive or suspect: it has neither left nor
+    /// been silent for long enough to count as dead.
     pub fn is_present(&self, node: MemberId, now: Time) -> bool {
         node == self.node.settings.me
             || self
@@ -1130,7 +1159,7 @@ impl Core {
         self.node.quorum.as_ref()
     }
 
-    /// The VIPs, in the file's order.
+    /// The state of each VIP on this node, in the order of the configuration file.
     pub fn vips(&self) -> &[VipInstance] {
         &self.vips
     }
@@ -1177,7 +1206,7 @@ impl Core {
         self.node.services.check_result(id)
     }
 
-    /// The services, in the file's order.
+    /// The state of each service on this node, in the order of the configuration file.
     pub fn services(&self) -> &[Service] {
         &self.node.services.list
     }
@@ -1197,7 +1226,8 @@ impl Core {
         Some(service.pool(settings))
     }
 
-    /// This node's shares of the backends' limits, for its running daemon and its old ones together.
+    /// This node's share of each backend's cluster-wide `max_connections`. A share covers the
+    /// running daemon and the old daemons that still serve connections after an upgrade.
     pub fn backend_shares(&self) -> &BackendShares {
         &self.limits.shares
     }
@@ -1217,30 +1247,33 @@ impl Core {
         self.node.services.backend(id)
     }
 
-    /// The operator overrides.
+    /// The overrides that operators have set on any node, such as the drain of a backend or the
+    /// move of a VIP.
     pub fn overrides(&self) -> &Overrides {
         &self.node.overrides
     }
 
-    /// Whether this node's file has the backend or VIP of an override, or its roster the node.
+    /// Whether this node knows the target of an operator override: a backend or VIP in its
+    /// configuration, or a node in its roster of the cluster's nodes.
     pub fn has_target(&self, target: &OverrideTarget) -> bool {
         orphans::has_target(&self.node, &self.vips, target)
     }
 
-    /// The stamps of the overrides in force whose target this node doesn't have.
+    /// The stamps (unique ids) of the operator overrides in force whose backend, VIP or node is
+    /// unknown to this node. An override ends when that is so on all running nodes.
     pub fn orphaned_overrides(&self) -> BTreeSet<Stamp> {
         self.orphans.stamps().collect()
     }
 
-    /// A counter that increases whenever the plan of the path checks or the values in gossip may
-    /// have changed. It misses only changes that come with time alone, such as a silent member that
-    /// counts as dead.
+    /// A counter that increases whenever the state from which path checks are planned, or which
+    /// gossip publishes, may have changed. It misses only changes that come with time alone, such
+    /// as a silent member that counts as dead.
     pub fn revision(&self) -> u64 {
         self.effects.revision + self.members().revision()
     }
 
-    /// The number of decisions about VIPs so far. While it stays the same, no VIP has got another
-    /// holder.
+    /// How often the core has run the decision for a VIP so far, summed over all VIPs. While the
+    /// number stays the same, no VIP has got another holder.
     pub fn vip_decisions(&self) -> u64 {
         self.agenda.decisions
     }
@@ -1250,7 +1283,8 @@ impl Core {
         self.node.timing.interval
     }
 
-    /// How long holds, leases and the fence last.
+    /// The advertisement interval and `hang_timeout`, from which the other timeouts follow: how
+    /// long a hold of a VIP, the lifetime of an address and the fence last without a renewal.
     pub fn timing(&self) -> Timing {
         self.node.timing
     }

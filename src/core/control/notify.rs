@@ -1,5 +1,6 @@
-//! When the commands of `notify` run. They can move an address at a provider or start a program, so
-//! the last run has to be the one for the present state, and has to succeed.
+//! The schedule of the `notify` commands, which run when a VIP changes its state. They can move an
+//! address at a provider or start a program, so the last run has to be the one for the present
+//! state, and has to succeed.
 //!
 //! | reason | the commands run |
 //! |---|---|
@@ -34,32 +35,37 @@ const FIRST_RESULTS: Duration = Duration::from_secs(2);
 /// node isn't ready.
 const LONGEST_START: Duration = Duration::from_secs(10);
 
-/// The runs of `notify` for all VIPs that have such commands.
+/// The state of the `notify` commands of each VIP that has any: whether they are running, and when
+/// they have to run again.
 #[derive(Debug, Default)]
 pub struct Schedule(BTreeMap<VipId, Runs>);
 
 /// A run of a VIP's `notify` commands that is due although the VIP's state has not changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repetition {
-    /// The arguments for the commands: a transition from the present state to itself.
+    /// The arguments for the `notify` commands: a transition of the VIP from its present state to
+    /// the same state.
     pub transition: Transition,
-    /// Only the commands that have failed need to run.
+    /// This run is a retry after a failure, so only the `notify` commands that have failed need to
+    /// run.
     pub is_after_failure: bool,
 }
 
 #[derive(Debug, Default)]
 struct Runs {
-    /// The time of the transition whose commands still run.
+    /// The time of the VIP's transition whose `notify` commands still run. `None` if none run.
     running: Option<Time>,
-    /// The cause that was passed to the latest run of the commands.
+    /// The cause of the transition that was passed to the latest run of the `notify` commands.
     cause: Option<Cause>,
-    /// When the commands run for FAULT, if the VIP stays in `Initialize` after the node's start.
+    /// When the `notify` commands run for the state FAULT, if the VIP stays in `Initialize` after
+    /// the node's start.
     fault_at: Option<Time>,
     after_failure: Retry,
     for_path: Retry,
     after_conflict: Option<Time>,
-    /// The highest term of the VIP that this node knows of. If a member advertises a higher one,
-    /// another node has held the VIP, even if that hold is over.
+    /// The highest term (number of a hold) of the VIP that this node has seen. If a member
+    /// advertises a higher one, another node has held the VIP, even if that hold is over. The
+    /// holder then runs its `notify` commands again.
     term: u32,
 }
 
@@ -78,7 +84,8 @@ impl Retry {
 }
 
 impl Schedule {
-    /// Records that the commands for a transition have begun.
+    /// Records that the `notify` commands for a VIP's transition have begun. That cancels all
+    /// planned repetitions for the VIP.
     pub fn record_transition(&mut self, transition: &Transition) {
         let Transition {
             vip,
@@ -98,8 +105,8 @@ impl Schedule {
         );
     }
 
-    /// Records that the commands for a transition have ended. Returns `false` if a later run has
-    /// replaced them.
+    /// Records that the `notify` commands for a transition have ended, and schedules a retry if
+    /// they have failed. Returns `false`, and changes nothing, if a later run has replaced them.
     pub fn record_result(&mut self, transition: &Transition, has_failed: bool, now: Time) -> bool {
         let is_latest = |runs: &&mut Runs| {
             (runs.running, runs.cause) == (Some(transition.at), Some(transition.cause))
@@ -117,14 +124,14 @@ impl Schedule {
     }
 
     /// Records a split brain: a member advertises that it holds a VIP that this node holds, too.
-    /// The commands will run again afterwards.
+    /// The VIP's `notify` commands will run again afterwards.
     pub fn record_conflict(&mut self, vip: VipId, now: Time) {
         if let Some(runs) = self.0.get_mut(&vip) {
             runs.after_conflict = Some(now + AFTER_CONFLICT);
         }
     }
 
-    /// Lets failed commands run again at once, because a reload may have corrected them.
+    /// Lets failed `notify` commands run again at once, because a reload may have corrected them.
     pub fn retry_now(&mut self, now: Time) {
         for runs in self
             .0
@@ -138,13 +145,13 @@ impl Schedule {
         }
     }
 
-    /// Whether commands still run.
+    /// Whether the `notify` commands of any VIP still run.
     pub fn is_running(&self) -> bool {
         self.0.values().any(|runs| runs.running.is_some())
     }
 
-    /// The VIPs whose commands still have to run, each with the cause for that run. An upgrade
-    /// passes them to the new daemon.
+    /// The VIPs whose `notify` commands still have to run, each with the cause for that run. An
+    /// upgrade passes them to the new daemon.
     pub fn owed(&self) -> impl Iterator<Item = (VipId, Cause)> {
         let is_owed = |runs: &Runs| {
             runs.fault_at
@@ -156,8 +163,9 @@ impl Schedule {
         owed.map(|(vip, runs)| (*vip, runs.cause.unwrap_or(Cause::Ineligible)))
     }
 
-    /// Continues the work of an old daemon, which has run all commands except the
-    /// [`owed`](Self::owed) ones.
+    /// Initializes the schedule in the new daemon of an upgrade. The old daemon has run all
+    /// `notify` commands except those of the VIPs in `owed`, its
+    /// [`pending_runs`](Self::pending_runs). These become due at once.
     pub fn restore(&mut self, owed: &BTreeMap<VipId, Cause>, core: &Core, now: Time) {
         for vip in core.vips() {
             let cause = owed.get(&vip.id()).copied();

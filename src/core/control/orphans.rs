@@ -1,11 +1,12 @@
-//! The end of operator overrides whose target is gone.
+//! The automatic end of operator overrides (drain, maint, move) whose backend, VIP or node is gone.
 //!
-//! An override is *orphaned* on a node whose file lacks its backend, service or VIP, or whose roster
-//! lacks its node. It ends when it is orphaned on each node that has run since then. So one node with
-//! another file ends none, even while the others restart, and a node that was dead before delays nothing.
+//! An override is *orphaned* on a node whose file lacks its backend, service or VIP, or whose
+//! roster lacks its node. It ends when it is orphaned on each node that has run since then. So one
+//! node with another file ends none, even while the others restart, and a node that was dead before
+//! delays nothing.
 //!
-//! Silent nodes may be the other side of a partition. So overrides end only while more nodes run than
-//! are silent.
+//! Silent nodes may be the other side of a partition. So overrides end only while more nodes run
+//! than are silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,14 +16,16 @@ use crate::model::{MemberId, Override, OverrideTarget, Stamp, Time};
 use crate::node::NodeState;
 use crate::vip::VipInstance;
 
-/// An override can arrive before the advertisements of the nodes that have its target. So an override
-/// that no reload of this node has orphaned lasts at least this long.
+/// The least time for which an operator override with an unknown target is kept, unless a reload of
+/// this node has removed the target. An override can arrive before the advertisements of the nodes
+/// that have its target.
 pub(super) const ARRIVAL_DELAY: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Orphans {
     own: BTreeMap<Stamp, Orphan>,
-    /// The overrides that are orphaned on each member.
+    /// For each member, the stamps of the operator overrides whose target it doesn't have, as it
+    /// reports them by gossip.
     pub(super) reported: BTreeMap<MemberId, BTreeSet<Stamp>>,
 }
 
@@ -31,7 +34,8 @@ struct Orphan {
     target: OverrideTarget,
     entry: Override,
     earliest_end: Time,
-    /// The nodes that had the target when they last ran.
+    /// The other nodes that had the override's target when they last ran. The override doesn't end
+    /// while there is one.
     kept_by: BTreeSet<MemberId>,
 }
 
@@ -40,8 +44,9 @@ impl Orphans {
         self.own.keys().copied()
     }
 
-    /// Finds the orphans after a change of the overrides, the file or the roster. New ones last until
-    /// `earliest_end` at least.
+    /// Rebuilds the list of the operator overrides whose target this node doesn't have. Call this
+    /// after a change of the overrides, the configuration or the roster. A newly listed override
+    /// lasts until `earliest_end` at least.
     pub(super) fn find(&mut self, node: &NodeState, vips: &[VipInstance], earliest_end: Time) {
         self.reported
             .retain(|id, _| node.members.get(*id).is_some());
@@ -60,7 +65,8 @@ impl Orphans {
         }
     }
 
-    /// Returns the overrides that end those whose target no node has.
+    /// Returns a tombstone (an entry that ends an override) for each operator override whose target
+    /// no node has any more.
     pub(super) fn find_ends(
         &mut self,
         node: &NodeState,
@@ -100,7 +106,8 @@ fn is_larger_side(node: &NodeState, now: Time) -> bool {
     running > silent.count()
 }
 
-/// Whether this node's file has the backend or VIP, or its roster the node.
+/// Whether this node knows the target of an operator override: a backend or VIP in its
+/// configuration, or a node in its roster of the cluster's nodes.
 pub(super) fn has_target(node: &NodeState, vips: &[VipInstance], target: &OverrideTarget) -> bool {
     let settings = &node.settings;
     let enabled = settings.services.iter().flat_map(|service| {

@@ -1,17 +1,20 @@
-//! The decision whether a reload would cause an outage. Each node that is to reload has tried the
-//! new file, and has an [`Outlook`] for each service and each VIP.
+//! The decision whether a reload would cause an outage. Each node that is to reload has tested the
+//! new configuration file, and reports an [`Outlook`] for each service and each VIP.
 
-/// What a new file would mean for one service or VIP on one node.
+/// What a reload of a new configuration file would mean for one service or VIP on one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 #[repr(u8)]
 pub enum Outlook {
-    /// Clients would fail, even if other nodes could serve them.
+    /// With the new configuration, clients of the service or VIP would fail, even if other nodes
+    /// could serve them.
     Breaks = b'B',
-    /// The node serves now and would no longer, so another node would have to take over.
+    /// The node serves the service or VIP now, and would no longer with the new configuration. So
+    /// another node would have to take over.
     Loses = b'L',
-    /// The node would not serve. It doesn't serve now either, or the file asks for that.
+    /// The node would not serve the service or VIP with the new configuration. It doesn't serve it
+    /// now either, or the new configuration asks for that.
     Idle = b'I',
-    /// The node could serve.
+    /// The node could serve the service or VIP with the new configuration.
     Serves = b'S',
 }
 

@@ -1,4 +1,5 @@
-//! The plan of this node's path checks: which addresses it checks, and how often.
+//! The plan of this node's path checks, the test connections by which nodes find out whether
+//! clients get through: which addresses this node checks, and how often.
 //!
 //! | this node | checks |
 //! |---|---|
@@ -25,7 +26,7 @@ use crate::paths::{Check, Host, OwnRole, Path, Source, VIP_INTERVAL, Way};
 use crate::services::{Backend, Service};
 use crate::vip::VipInstance;
 
-/// How many nodes check each VIP.
+/// How many backups run path checks (test connections) through each VIP to its holder.
 const CHECKING_NODES: usize = 2;
 const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
 /// The time between two path checks of a proxy with few clients. `ufw limit` blocks a source at its
@@ -33,30 +34,34 @@ const BACKEND_INTERVAL: Duration = VIP_INTERVAL.saturating_mul(2);
 /// them to be wrong. Four checks at this interval and one at [`HOLDER_INTERVAL`] stay below that
 /// limit.
 const IDLE_INTERVAL: Duration = Duration::from_millis(7600);
-/// The time between two path checks of a holder's own address. They can be rare while no node has a
-/// closed port, because only then is the result compared.
+/// The time between two path checks of the own address of a node that is the backup for no VIP. The
+/// result only matters for a comparison of the nodes' closed ports, so these checks can be rare
+/// while no node has a closed port.
 const HOLDER_INTERVAL: Duration = Duration::from_secs(60);
 /// The most path checks of one kind that begin in the same second. With more, they are delayed and
 /// their interval grows.
 const CHECKS_PER_SECOND: usize = 20;
-/// The plan is made again after each change, and at this interval: members fall silent without an
-/// event.
+/// The longest time between two plans of the path checks. A change causes a new plan at once, but a
+/// member falls silent without an event.
 const PLAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that is kept from one plan of the path checks to the next.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PathPlan {
-    /// Increases when checks through a VIP begin to fail, and when a port closes later while they
-    /// fail. That restarts the checks of the nodes' own addresses; see [`Way::Node`].
+    /// Increases when a path check through a VIP begins to fail on any node. That restarts the
+    /// checks of the nodes' own addresses, and discards their results; see [`Way::Node`].
     round: u64,
-    /// The failing checks through VIPs, of all nodes.
+    /// The path checks through VIPs that failed on any node at the last plan, each as the checked
+    /// node and the port.
     failures: BTreeSet<(MemberId, PortId)>,
-    /// The closed ports at the own addresses of all nodes.
+    /// The number of ports that path checks had found closed at the last plan, summed over all
+    /// nodes.
     closed_ports: usize,
-    /// One of these has just opened. The repair may be that of all nodes, so failed checks run again.
+    /// The number of closed ports in the cluster has fallen since the previous plan. An operator
+    /// may have repaired all nodes, so the failed path checks run again at once.
     pub(super) has_repair: bool,
     planned_at: Time,
-    /// The core's revision when the last plan was made.
+    /// The core's counter of changes (`Core::revision`) when the last plan was made.
     revision: u64,
 }
 
@@ -113,7 +118,8 @@ impl PathPlan {
     }
 }
 
-/// Delays checks, and lengthens their intervals, so that only [`CHECKS_PER_SECOND`] begin together.
+/// Delays path checks, and lengthens their intervals, so that at most [`CHECKS_PER_SECOND`] begin
+/// in the same second.
 fn spread_over_time(checks: Vec<Check>) -> impl Iterator<Item = Check> {
     let seconds = |count: usize| Duration::from_secs((count / CHECKS_PER_SECOND) as u64);
     let shortest = seconds(checks.len() + CHECKS_PER_SECOND - 1);
@@ -150,8 +156,9 @@ pub(super) fn own_role(vips: &[VipInstance], context: &Context<'_>) -> OwnRole {
     }
 }
 
-/// The checked ports of a service at a node's own address, each with whether the service listens only
-/// at a VIP. A refused connection then shows that the firewall admits the port. That needs TCP.
+/// The addresses that path checks connect to for a service at a node's own address `ip`. The value
+/// is true if the service listens on that port only at a VIP. A refused connection then shows that
+/// the firewall admits the port, which works only for TCP.
 fn ports_at_node(
     ip: IpAddr,
     service: Option<&ServiceSettings>,
@@ -193,13 +200,15 @@ fn settings_of<'a>(
 struct Planner<'a> {
     vips: &'a [VipInstance],
     host: &'a Host,
-    /// Some node has a closed port, at its own address or at a VIP.
+    /// Path checks have found a closed port on some node, at its own address or at a VIP.
     has_closed_port: bool,
     context: &'a Context<'a>,
 }
 
 impl Planner<'_> {
-    /// What the nodes that a check may reach report about its port.
+    /// The state of the listener at the port of a path check, such as missing or with a full accept
+    /// queue, as the nodes that the check may reach report it. `None` if they report nothing
+    /// unusual.
     fn listener(&self, path: &Path) -> Option<ListenerState> {
         let Context { now, members, .. } = *self.context;
         let of_member = |member: &Member| {
@@ -305,7 +314,8 @@ impl Planner<'_> {
         checks
     }
 
-    /// The holder whose path this node checks for a VIP; `None` if other nodes do that.
+    /// The holder of a VIP and its term, if this node has to run path checks through that VIP.
+    /// `None` if this node can't, or if other nodes are chosen for it.
     fn hold_to_check(&self, vip: &VipInstance) -> Option<Holder> {
         let Context {
             now, members, node, ..
@@ -399,8 +409,9 @@ impl Planner<'_> {
         checks
     }
 
-    /// The next member in the ring of a VIP with `active = "all"` or with a route, which this node
-    /// checks through that VIP. `None` if that member isn't eligible.
+    /// The member to which this node passes on the packets of a VIP with `active = "all"` or with a
+    /// route (the next one in the VIP's ring). This node runs path checks to it through that VIP.
+    /// `None` if that member isn't eligible or has another configuration.
     fn next_in_ring(&self, vip: &VipInstance) -> Option<MemberId> {
         // A node that doesn't receive the ring's packets itself doesn't check: the fault is in the
         // network, and it would blame the next node.
@@ -421,8 +432,9 @@ impl Planner<'_> {
             .then_some(other.id)
     }
 
-    /// The checks at the own addresses of the next node, without the ports that `in_rings` covers.
-    fn to_next_node(&self, round: u64, in_rings: &[Check]) -> Vec<Check> {
+    /// The path checks of the own addresses of the next eligible node, in the order of the ids.
+    /// Ports that the checks `in_rings` already test on the local network are left out.
+    fn to_next_node(&self, restarts: u64, in_rings: &[Check]) -> Vec<Check> {
         let Some((member, next)) = self.next_by_id() else {
             return Vec::new();
         };
@@ -446,8 +458,9 @@ impl Planner<'_> {
         let covered: BTreeSet<_> = on_link
             .map(|check| (check.path.service, check.path.address.port()))
             .collect();
-        // After a resignation a node counts as no candidate until its next advertisement. The checks of
-        // that VIP's ports have to continue, or a closed one would look open and end the node's mark.
+        // After a resignation a node counts as no candidate until its next advertisement. The
+        // checks of that VIP's ports have to continue, or a closed one would look open and end the
+        // node's mark.
         let vips = self.vips.iter().filter(|vip| {
             next.advertised(vip.id())
                 .is_some_and(|vip| vip.ineligibility.is_none())
@@ -464,7 +477,7 @@ impl Planner<'_> {
                 let is_possible = !settings.is_forwarded || can_forward(member, service, &backends);
                 let way = Way::Node {
                     member,
-                    round,
+                    round: restarts,
                     is_only_at_vip,
                 };
                 let check = Check {
@@ -480,8 +493,9 @@ impl Planner<'_> {
         checks.into_values().collect()
     }
 
-    /// A member's own address of the other IP version, if all eligible nodes have one. Otherwise
-    /// a node without one would have fewer closed ports, and so look better.
+    /// A member's own address of the IP version that the cluster's messages don't use, as a further
+    /// destination of path checks. `None` unless all eligible nodes have such an address: a node
+    /// without one would have fewer closed ports, and so look better.
     fn other_address(&self, member: &Member) -> Option<IpAddr> {
         let address = |member: &Member| member.advertisement().extension.other_address;
         let is_comparable = self.host.other_address.is_some()
@@ -489,7 +503,7 @@ impl Planner<'_> {
         if is_comparable { address(member) } else { None }
     }
 
-    /// The members that are eligible for a VIP.
+    /// The responsive members that hold, or may hold, at least one VIP.
     fn eligible(&self) -> impl Iterator<Item = (MemberId, &Member)> {
         self.context
             .members
@@ -544,8 +558,8 @@ impl Planner<'_> {
     }
 }
 
-/// Whether this node's packets to the VIP leave the machine: its kernel has the addresses neither
-/// for a hold nor for draining.
+/// Whether this node's own packets to the VIP leave the machine. They do unless its kernel has the
+/// addresses, because the node holds, acquires or still drains the VIP.
 fn is_elsewhere(vip: &VipInstance) -> bool {
     vip.state() != VipState::Active && !vip.election.is_acquiring() && !vip.is_hidden()
 }
@@ -557,7 +571,8 @@ fn checked_services<'a>(
     services.filter_map(|(settings, service)| Some((service, settings.path_check.as_ref()?)))
 }
 
-/// The checked services, and the checked `local_ports` of these VIPs, which have no service.
+/// The settings of all that gets path checks: each checked service, and the `local_ports` of each
+/// of `vips`. For `local_ports` the service is `None`.
 fn targets<'a>(
     vips: impl IntoIterator<Item = &'a VipInstance>,
     context: &Context<'a>,
@@ -569,8 +584,8 @@ fn targets<'a>(
     services.chain(local)
 }
 
-/// Whether a member reaches a backend of a forwarded service. Without one it refuses all clients,
-/// and reports that itself.
+/// Whether a member reaches a backend of a service with `forward = "kernel"`. A member that reaches
+/// none refuses all clients and reports that itself, so it needs no path check.
 fn can_forward(member: MemberId, service: Option<&Service>, backends: &[SocketAddr]) -> bool {
     !backends.is_empty()
         && service.is_some_and(|service| service.is_reached_by(member) == Some(true))

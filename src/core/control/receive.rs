@@ -113,8 +113,9 @@ impl Core {
         }
     }
 
-    /// Contacts the nodes that another member has received lately. So nodes that start together find
-    /// each other within one round trip.
+    /// Adds the nodes that a member's advertisement lists as recently seen to the recipients of
+    /// this node's advertisements. So nodes that start together find each other within one round
+    /// trip.
     fn contact_mentioned(&mut self, advertisement: &Advertisement, now: Time) {
         let NodeState {
             members,
@@ -184,8 +185,8 @@ impl Core {
         needs_reply
     }
 
-    /// Sends an advertisement to the members that wait for one. Queries that have arrived together
-    /// need only one reply.
+    /// Sends a unicast advertisement to each member that waits for one, for example after a query.
+    /// Queries that have arrived together need only one reply.
     pub(super) fn send_replies(&mut self, now: Time) {
         for to in std::mem::take(&mut self.awaiting_reply) {
             let advertisement = self.advertiser.unicast(&mut self.node, &self.vips, now);
@@ -196,7 +197,8 @@ impl Core {
         }
     }
 
-    /// Handles a resignation that the guard of a dead daemon has sent.
+    /// Handles a resignation from a VIP that the guard process of member `of` has sent, because
+    /// that member's daemon has died or hangs.
     pub(super) fn receive_guard_resignation(
         &mut self,
         of: MemberId,
@@ -256,8 +258,8 @@ impl Core {
         }
     }
 
-    /// Sends a vote request to all members if one is due, or if an advertisement is due and a
-    /// request nearly is.
+    /// Sends a vote request to the members if one is due. A request that is nearly due leaves early
+    /// if an advertisement is sent now, so that the members wake only once.
     pub(super) fn request_votes(&mut self, now: Time) {
         let advertises = self.effects.advertise_now || now >= self.advertiser.advertise_at;
         let Some(quorum) = &mut self.node.quorum else {

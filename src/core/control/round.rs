@@ -27,21 +27,22 @@ const SHORTEST_PAUSE: RangeInclusive<Duration> =
 /// until gossip has announced that it leaves.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the daemon has to do next.
+/// The next step that the daemon has to carry out in a round (one pass) of its control loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(clippy::large_enum_variant, reason = "most steps are outputs")]
 pub enum RoundStep {
-    /// The process has woken this much too late, so it has paused.
+    /// The control loop has woken this much later than planned, so the process was paused.
     Paused(Duration),
     /// [Record](Core::record) the inputs that follow from the guard's reports.
     ReadGuard,
     /// Record all messages of other nodes that have arrived.
     ReadPeers,
-    /// Record all other inputs.
+    /// Record all inputs that come neither from the guard nor from other nodes, such as the results
+    /// of health checks.
     ReadOthers,
     /// Carry out an output of the core. An order for the guard waits for `SendOrders`.
     Output(Output),
-    /// Send the orders to the guard.
+    /// Send the queued orders to the guard process.
     SendOrders,
     /// Replace the guard, or ask it for a heartbeat.
     Guard(supervisor::SupervisorAction),
@@ -51,7 +52,7 @@ pub enum RoundStep {
     CloseListeners,
     /// The node stops: announce that by gossip.
     LeaveGossip,
-    /// End the loop.
+    /// The node has stopped: end the control loop.
     Exit,
     /// Wait for an input, until this time at most.
     Sleep(Time),
@@ -63,7 +64,8 @@ pub struct Round {
     phase: Phase,
     deadline: Option<Time>,
     woke_at: Time,
-    /// When a stopping node ends even if its successors have not acknowledged the VIPs.
+    /// When a stopping node exits even if the other nodes have not acknowledged its resignations.
+    /// It is postponed while connections still drain.
     exit_at: Option<Time>,
     has_closed_listeners: bool,
     is_leaving_gossip: bool,
@@ -83,7 +85,8 @@ enum Phase {
 }
 
 impl Round {
-    /// The time of this round's decisions.
+    /// When the control loop woke for the present round. All decisions of the round are made as of
+    /// this time.
     pub fn woke_at(&self) -> Time {
         self.woke_at
     }
@@ -128,9 +131,10 @@ impl Round {
         }
     }
 
-    /// Begins a round, and detects a process pause. The election is safe without knowing of one.
-    /// But the guard may have paused too, and needs more time to reply, and the other nodes may
-    /// have changed the ring.
+    /// Begins a round of the control loop, and returns `RoundStep::Paused` if the process has woken
+    /// too late. The election is safe without detecting a pause. But the guard may have paused too,
+    /// and needs more time to reply, and the other nodes may have changed the ring in which they
+    /// pass packets on.
     fn wake(
         &mut self,
         core: &mut Core,

@@ -51,8 +51,9 @@ impl Core {
             .all(|vip| vip.is_at_rest() && vip.hold_until().is_none_or(is_inherited))
     }
 
-    /// The state for a new daemon. Also advertises and renews the holds, so that the new daemon has
-    /// as much time as possible.
+    /// Returns the state that the new daemon of an upgrade continues from. Also sends an
+    /// advertisement and renews the holds (leases) of the VIPs, so that the new daemon has as much
+    /// time as possible.
     pub fn save(&mut self, now: Time) -> SavedState {
         self.effects.advertise_now = true;
         self.advertiser.update(
@@ -84,9 +85,9 @@ impl Core {
         }
     }
 
-    /// Lets a new core continue where the old one has stopped. `inputs` are the overrides and the
-    /// members' latest advertisements, each with the time of its arrival. A changed configuration
-    /// has the same effect as in a reload.
+    /// Lets the core of a new daemon continue from the `state` that the old daemon has saved for an
+    /// upgrade. `inputs` are the operator overrides and the members' latest advertisements, each
+    /// with the time of its arrival. A changed configuration has the same effect as in a reload.
     pub fn restore(&mut self, state: &SavedState, inputs: Vec<(Input, Time)>, now: Time) {
         let mut state = state.clone();
         self.node.files = state.files;

@@ -15,7 +15,8 @@ use crate::model::timing::{GUARD_ANSWER, HOLD_WITHOUT_GUARD};
 use crate::model::{Cause, Time, VipId};
 use crate::vip::VipInstance;
 
-/// A new guard has at least this time for its first report.
+/// The least time that a newly started guard process gets for its first report before it counts as
+/// hung.
 const START_TIMEOUT: Duration = Duration::from_millis(900);
 /// The time between two attempts to start a guard.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,8 +24,8 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// for the reply are together shorter than the rest of an address's lifetime. So a hung guard is
 /// replaced before a draining VIP loses its addresses.
 const IDLE_TIME: Duration = Duration::from_millis(800);
-/// An idle guard has at least this time to send a heartbeat. That can be generous, because no
-/// client waits for it.
+/// The least time that a guard without pending orders gets to answer a request for a heartbeat. The
+/// timeout can be generous, because no client waits for the answer.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What the daemon has to do with its guard process.
@@ -36,12 +37,13 @@ pub enum SupervisorAction {
     KillHung,
     /// Kill the guard, because it has an old configuration.
     KillOutdated,
-    /// Start a guard that inherits the state of these VIPs. If that fails, the guard counts as
-    /// [lost](Supervisor::lose).
+    /// Start a guard process that inherits the state of these VIPs. If that fails, the caller
+    /// records the guard as [lost](Supervisor::record_guard_lost).
     Start(BTreeMap<VipId, Inherited>),
 }
 
-/// The state of the guard, and of the VIPs according to its reports.
+/// The daemon's watchdog for its guard, the privileged process that adds and removes addresses. It
+/// tracks whether the guard runs and answers, and which VIPs the guard has reported as held.
 #[derive(Debug, Clone, Default)]
 pub struct Supervisor {
     state: State,
@@ -50,7 +52,8 @@ pub struct Supervisor {
     answer_timeout: Duration,
     /// When the guard counts as hung, unless it sends a report before.
     answer_due: Option<Time>,
-    /// Orders that need an answer are recorded, but not sent yet.
+    /// Orders that the guard has to answer are queued, but not sent yet. The timeout for the answer
+    /// starts when they are sent.
     has_unsent_orders: bool,
     idle: Idle,
     /// When the latest guard was started, if it replaced one that had died or hung; otherwise
@@ -58,14 +61,14 @@ pub struct Supervisor {
     restarted_at: Option<Time>,
     /// The configuration has changed since the latest guard was started.
     is_outdated: bool,
-    /// The VIPs whose addresses the kernel has.
+    /// The VIPs whose addresses the guard has reported as held, and not yet as released or lost.
     present: BTreeSet<VipId>,
 }
 
 /// The state of the heartbeat check for a guard that has no orders to reply to.
 #[derive(Debug, Default, Clone, Copy)]
 enum Idle {
-    /// A report has just arrived.
+    /// A report of the guard has just arrived.
     #[default]
     Reported,
     SilentSince(Time),
@@ -84,7 +87,8 @@ enum State {
         restart_at: Time,
         holds_end_at: Option<Time>,
     },
-    /// The guard has not reported its start yet.
+    /// A new guard process has not reported its start yet. It takes over the holds of the
+    /// `inherited` VIPs from the previous guard.
     Starting { inherited: BTreeSet<VipId> },
 }
 
@@ -97,8 +101,9 @@ impl Supervisor {
         }
     }
 
-    /// Records an order for the guard. Orders to a guard that is lost are dropped: the core repeats
-    /// what matters.
+    /// Records that an order for the guard is queued, so that sending it starts the timeout for the
+    /// answer, if it needs one. An order is ignored while no guard runs: the core repeats those
+    /// that are still needed.
     pub fn record_order(&mut self, order: &VipOrder, now: Time) {
         match (&mut self.state, order) {
             // A VIP is released while no guard runs. The beacons for the other VIPs keep its fence
@@ -236,8 +241,9 @@ impl Supervisor {
         inputs
     }
 
-    /// Records that the guard has ended. The next one starts at once, unless this one was itself a
-    /// replacement that has just started. Then it starts after `RESTART_INTERVAL`.
+    /// Records that the guard process has ended, and schedules the next one. That starts at once,
+    /// unless the lost guard was itself a replacement that had just started. Then it starts after
+    /// `RESTART_INTERVAL`.
     pub fn lose(&mut self, now: Time) {
         let at_once = self
             .restarted_at
@@ -250,8 +256,8 @@ impl Supervisor {
         };
     }
 
-    /// Applies a reloaded configuration. `needs_new_guard` is true if the VIPs or the times have
-    /// changed.
+    /// Applies the guard's timeout of a reloaded configuration. `needs_new_guard` is true if the
+    /// VIPs or the timers have changed, so that the running guard has to be replaced.
     pub fn reload(&mut self, core: &Core, needs_new_guard: bool) {
         self.answer_timeout = core.timing().guard_timeout();
         self.is_outdated |= needs_new_guard;
@@ -339,7 +345,8 @@ impl Supervisor {
         None
     }
 
-    /// When [`next_action`](Self::next_action) has something to do.
+    /// When [`next_action`](Self::next_action) has to be called at the latest: to start a missing
+    /// guard, or to kill one whose answer is overdue.
     pub fn next_deadline(&self) -> Option<Time> {
         match self.state {
             State::Missing { restart_at, .. } => Some(restart_at),
@@ -357,14 +364,16 @@ impl Supervisor {
         self.restarted_at.is_some()
     }
 
-    /// Whether the kernel has the addresses of a VIP.
+    /// Whether the guard has reported that it holds the addresses of a VIP, and has not reported
+    /// their release or loss since.
     pub fn is_present(&self, vip: VipId) -> bool {
         self.present.contains(&vip)
     }
 }
 
-/// The state that a new guard inherits for each VIP: hold, draining and ring. With `holds_end_at`,
-/// the core first extends its holds to that time, so that they outlast the guard's start.
+/// The state that a new guard process inherits for each VIP: the hold, whether the addresses stay
+/// for draining connections, and the next node to pass packets to. With `holds_end_at`, the core
+/// first extends its holds to that time, so that they outlast the guard's start.
 fn inherited_vips(
     core: &mut Core,
     holds_end_at: Option<Time>,

@@ -341,7 +341,7 @@ fn services_keep_their_state_and_a_new_one_does_not_affect_the_vip() {
 }
 
 #[test]
-fn an_incomplete_round_waits_for_new_backends_too() {
+fn an_incomplete_sweep_waits_for_new_backends_too() {
     let mut core = Core::new(settings(101, &["web1", "web2"], &[]), Time::ZERO);
     let checked = Input::HealthChecked {
         age: std::time::Duration::ZERO,

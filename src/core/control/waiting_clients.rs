@@ -1,4 +1,4 @@
-//! Resets for the clients of a dead node.
+//! TCP resets for the clients of a dead node, so that they reconnect instead of waiting.
 //!
 //! A client that only waits for data sends nothing, so it never learns that its node has lost its
 //! power. Therefore each node regularly sends the others a list of its connections. When a node is
@@ -24,36 +24,44 @@ use crate::model::{ConnectionList, Incarnation, MemberId, Time, VipId};
 /// sends them. At the usual interval each client is then in two lists, in case a datagram is lost.
 const LIFETIME: Duration = ConnectionList::LONG_INTERVAL.saturating_add(Duration::from_secs(2));
 
-/// The most lists that are kept of one member.
+/// The most lists of TCP connections that this node stores for one member. It needs them to reset
+/// the member's clients if the member dies.
 const MAX_STORED: usize = 2 * ConnectionList::MAX_LISTS;
 
-/// How many SYN-ACKs each listed client gets, in case a packet is lost.
+/// How many SYN-ACKs each client of a dead node gets, in case a packet is lost. The client's reply
+/// to one of them causes a reset of its connection.
 const ATTEMPTS: u8 = 3;
 
-/// The time between two SYN-ACKs to a client. Linux replies to at most one in 500 ms.
+/// The time between two of the SYN-ACKs that provoke a reset for one client of a dead node. Linux
+/// replies to at most one in 500 ms.
 const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first SYN-ACKs wait this long after the ring has given a node up. The guards of all nodes have
-/// to remove their rule against resets first, or the clients would wait for the second attempt.
+/// How long the first SYN-ACKs to the clients of a dead node wait after the other nodes have
+/// stopped passing packets to it. The guards of all nodes have to remove their rule against resets
+/// first, or the clients would wait for the second attempt.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 
-/// The segments are sent in bursts of this size, with this pause: 10,000 in a second.
+/// The most SYN-ACKs that are sent at once to the clients of dead nodes. With `BURST_PAUSE` between
+/// the bursts, that is 10,000 in a second.
 const BURST: usize = 200;
 const BURST_PAUSE: Duration = Duration::from_millis(20);
 
-/// The connections of the other nodes. They need at most 5 MB for each node.
+/// The TCP connections that the other nodes have listed, kept to reset their clients when such a
+/// node dies. They need at most 5 MB for each node.
 #[derive(Debug, Clone, Default)]
 pub(super) struct WaitingClients {
-    /// The lists of each member, the oldest first.
+    /// The lists of TCP connections that each member has sent, the oldest first.
     lists: BTreeMap<MemberId, VecDeque<StoredList>>,
-    /// When the next burst may be sent, if lists of a dead node are left.
+    /// When the next burst of SYN-ACKs to the clients of dead nodes may be sent. `None` if no such
+    /// client is left.
     pub(super) deadline: Option<Time>,
 }
 
 #[derive(Debug, Clone)]
 struct StoredList {
     list: Arc<ConnectionList>,
-    /// The run of the sender's daemon. After a quick reboot the sender has another one.
+    /// The id of the run of the daemon that has sent the list. If the sender now has another id, it
+    /// has restarted, and the list is treated like that of a dead node.
     incarnation: Incarnation,
     received_at: Time,
     attempts: u8,
@@ -61,7 +69,8 @@ struct StoredList {
 }
 
 impl WaitingClients {
-    /// Stores a member's list. If the member has too many, the oldest one is dropped.
+    /// Stores a list of TCP connections that a member has sent. If this node has too many lists of
+    /// that member, the oldest one is dropped.
     pub(super) fn record(
         &mut self,
         from: MemberId,
@@ -85,8 +94,9 @@ impl WaitingClients {
         });
     }
 
-    /// Drops the outdated lists. Their age is measured at the member's last advertisement, so those
-    /// of a dead member stay. A member that stops has reset its connections itself.
+    /// Drops the outdated lists of connections. Their age is measured at the member's last
+    /// advertisement, so those of a dead member stay. The lists of a member that has stopped
+    /// cleanly are dropped, because it has reset its connections itself.
     fn remove_outdated(&mut self, members: &Members, now: Time) {
         self.lists.retain(|id, lists| {
             let Some(member) = members.get(*id) else {
@@ -98,8 +108,9 @@ impl WaitingClients {
         });
     }
 
-    /// The lists whose clients get a SYN-ACK now. `resets` tells whether this node holds a VIP, and
-    /// its kernel answers the packets of unknown connections with a reset.
+    /// Returns the connections of dead nodes whose clients get a SYN-ACK now, to provoke a reset,
+    /// and counts that attempt. `resets` returns whether this node holds a VIP, and its kernel
+    /// answers the packets of unknown connections with a reset.
     pub(super) fn take_due(
         &mut self,
         members: &Members,

@@ -7,12 +7,13 @@ use crate::model::Time;
 
 /// A process counts as hung after this time without a heartbeat, unless `hang_timeout` is longer.
 const SILENCE: Duration = Duration::from_secs(4);
-/// Extra time for each connection, up to `LONGEST_WORK`, because a busy forwarder is silent, too.
-/// After `conntrack -F` it restores all connections at once, and killing it would lose the rest.
+/// How much longer the forwarder may be silent for each of its connections, up to `LONGEST_WORK` in
+/// total, because a busy forwarder sends no heartbeats. After `conntrack -F` it restores all
+/// connections at once, and killing it would lose the rest.
 const TIME_PER_CONNECTION: Duration = Duration::from_millis(2);
 const LONGEST_WORK: Duration = Duration::from_secs(60);
-/// Each replacement of the process within this time doubles the silence that is allowed, because
-/// the next process may be just as slow.
+/// How long the watchdog remembers that it has replaced a hung process. Each replacement within
+/// this time doubles the silence that is allowed, because the next process may be just as slow.
 const MEMORY: Duration = Duration::from_secs(600);
 const MAX_DOUBLINGS: usize = 4;
 
@@ -30,8 +31,9 @@ impl Watch {
         self.silent_since = now;
     }
 
-    /// Returns whether the process hangs, and if so counts it as replaced. `connections` is the
-    /// number of connections that it has last reported.
+    /// Returns whether the watched process has been silent for too long. If so, the watchdog
+    /// records a replacement, which gives the next process more time. `connections` is the number
+    /// of connections that the process has last reported.
     pub fn take_hung(&mut self, hang_timeout: Duration, connections: u64, now: Time) -> bool {
         let work = (TIME_PER_CONNECTION * u32::try_from(connections).unwrap_or(u32::MAX))
             .min(LONGEST_WORK);

@@ -34,43 +34,51 @@ use crate::guard::VipOrder;
 use crate::model::timing::{FENCE_MARGIN, GUARD_ANSWER};
 use crate::model::{Cause, Mac, MemberId, Phases, ProbeMethod, Time, Transition, VipState};
 
-/// The election of one VIP on this node.
+/// This node's state machine in the election of one VIP, which keeps two nodes from answering for
+/// the VIP's addresses.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Election {
     state: State,
-    /// The term of this node's hold, or the highest term that any node has advertised.
+    /// The term (the number of a hold) of this node's hold of the VIP. Without a hold, the highest
+    /// term that any node has advertised.
     term: u32,
     /// The node that was last seen to hold the VIP. That can be this node.
     last_holder: Option<MemberId>,
     /// The successor that has not acknowledged this node's resignation yet, and when this node
     /// resigned.
     unacknowledged: Option<(MemberId, Time)>,
-    /// The guard has not carried out this node's last attempt, and the VIP has had no holder since.
+    /// The guard has not carried out this node's last attempt to acquire the VIP, and the VIP has
+    /// had no holder since. The other candidates then go first.
     has_failed: bool,
-    /// When [`update`](Self::update) is due even if nothing happens.
+    /// When [`update`](Self::update) has to be called even if no input arrives, because a timer of
+    /// the election ends.
     deadline: Option<Time>,
     actions: Vec<ElectionAction>,
 }
 
 #[derive(Debug, Clone, Default)]
 enum State {
-    /// This node isn't eligible.
+    /// This node may not hold the VIP, for example because it isn't ready or is drained.
     #[default]
     Initialize,
-    /// This node is eligible, and waits. With a [`Vacancy`] the VIP has no holder, and the node
-    /// waits for its turn to claim it. Without one, another node holds or claims the VIP.
+    /// This node may hold the VIP, but doesn't. With a [`Vacancy`] the VIP has no holder, and the
+    /// node waits for its turn to claim it. Without one, another node holds or claims the VIP.
     Backup(Option<Vacancy>),
-    /// This node probes the address. It advertises its claim, except while the address answers.
+    /// This node is about to take the VIP, and tests by ARP or ND probes that no other machine uses
+    /// the address. It advertises its claim, except while another machine answers the probes.
     Claiming(Vacancy, Attempt),
-    /// The guard has the order to add the addresses. From `until` on it refuses that order.
+    /// The guard process has the order to add the VIP's addresses, and has not confirmed it yet.
+    /// From `until` on it refuses that order.
     Acquiring {
         vacancy: Vacancy,
         ordered_at: Time,
         until: Time,
     },
-    /// The guard has added the addresses, and removes them at `until` unless the hold is renewed.
+    /// This node holds the VIP. The guard process has added the addresses, and removes them at
+    /// `until` unless the hold is renewed.
     Holding { since: Time, until: Time },
-    /// The guard has the order to remove the addresses.
+    /// The guard process has the order to remove the VIP's addresses. This node resigns when the
+    /// guard has confirmed that.
     Releasing {
         successor: Option<MemberId>,
         cause: Cause,
@@ -86,7 +94,8 @@ struct Attempt {
 }
 
 impl Attempt {
-    /// Whether the guard has not confirmed the first probe of this claim within `time`.
+    /// Whether the guard has not confirmed the first ARP or ND probe of this attempt to acquire the
+    /// VIP within `time`.
     fn is_stalled(self, time: Duration, now: Time) -> bool {
         self.probe == Probe::RequestedAt(self.claimed_at) && now >= self.claimed_at + time
     }
@@ -95,15 +104,16 @@ impl Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     DueAt(Time),
-    /// The probe was ordered at this time. The guard repeats the time in its confirmation, so that
-    /// the confirmation of an older probe doesn't count.
+    /// The guard was ordered at this time to send an ARP or ND probe. It repeats the time in its
+    /// confirmation, so that the confirmation of an older probe doesn't count.
     RequestedAt(Time),
 }
 
-/// What the election asks of the rest of the core.
+/// An action that the election of a VIP asks the rest of the core to carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ElectionAction {
-    /// An order for the guard: a probe, or the first order of a hold.
+    /// An order for the guard process: to send an ARP or ND probe, or to add the VIP's addresses
+    /// for a new hold.
     Order(VipOrder),
     /// The guard has to remove the addresses from the interface. With `drain`, the connections of
     /// this node should continue.
@@ -124,14 +134,16 @@ pub(crate) struct SavedElection {
     pub(crate) term: u32,
     last_holder: Option<MemberId>,
     is_backup: bool,
-    /// The beginning and the end of this node's hold.
+    /// When this node began to hold the VIP, and when the hold ends unless it is renewed. `None` if
+    /// the node doesn't hold it.
     hold: Option<(Time, Time)>,
 }
 
 /// The decisions of the election, which are made once in each round of the control loop (R1 of
 /// `PROTOCOL.md`).
 impl Election {
-    /// An election for a new VIP, whose first hold on this node gets a term above `term` (R24 of
+    /// Creates the election of a new VIP, whose first hold on this node gets a term (number) above
+    /// `term`. So a late resignation from a removed VIP with the same id can't end it (R24 of
     /// `PROTOCOL.md`).
     pub(crate) fn after_term(term: u32) -> Self {
         Self {
@@ -140,8 +152,8 @@ impl Election {
         }
     }
 
-    /// Makes the transitions that follow from the time, the advertisements and this node's
-    /// eligibility.
+    /// Advances the election: makes the state transitions that follow from the time, from the other
+    /// nodes' advertisements, and from whether this node may hold the VIP.
     pub(crate) fn update(&mut self, situation: &Situation<'_>) {
         let now = situation.now;
         // Follow the highest term that any member advertises, except during an own hold, whose term
@@ -259,7 +271,8 @@ impl Election {
     ) -> State {
         let now = situation.now;
         let half = situation.claim_time() / 2;
-        // Renewing this claim would keep the other candidates waiting for as long as the guard is busy.
+        // Renewing this claim would keep the other candidates waiting for as long as the guard is
+        // busy.
         if attempt.is_some_and(|attempt| attempt.is_stalled(half, now)) {
             self.has_failed = true;
             vacancy.postpone(now);
@@ -283,6 +296,8 @@ impl Election {
             .hold_end()
             .min(attempt.claimed_at + situation.claim_time());
         let has_grants = until >= now + half.min(situation.timing.hold());
+        // The last probes wait for the majority's grants, and for the end of other nodes' claims
+        // (R4 and R6 of `PROTOCOL.md`).
         if vacancy.needs_only_last_probes()
             && (!has_grants || situation.waits_for_claims_until(|_| true).is_some())
         {
@@ -334,8 +349,8 @@ impl Election {
         }
     }
 
-    /// Ends an attempt whose order the guard has not carried out, and lets the other candidates go
-    /// first (R7 of `PROTOCOL.md`).
+    /// Ends an attempt to acquire the VIP whose order the guard has not carried out, and lets the
+    /// other candidates go first (R7 of `PROTOCOL.md`).
     fn fail(&mut self, now: Time) {
         self.has_failed = true;
         self.give_up(now);
@@ -347,8 +362,9 @@ impl Election {
         self.wake_at(now);
     }
 
-    /// Releases the VIP if the hold, the fence or the grants have ended, or if this node has to
-    /// yield to a second holder (R8, R9 and R13 of `PROTOCOL.md`).
+    /// Releases the VIP if its hold (lease) has expired, the fence has blocked its packets, or the
+    /// majority's votes are about to end. Also releases it if this node has to yield to a second
+    /// holder (R8, R9 and R13 of `PROTOCOL.md`).
     fn check_hold(&mut self, since: Time, until: Time, situation: &Situation<'_>) {
         let (ends_at, cause) = situation.limit_of_hold().min((until, Cause::HoldExpired));
         if situation.now >= ends_at {
@@ -360,8 +376,9 @@ impl Election {
         }
     }
 
-    /// Orders the guard to end this node's hold. The resignation follows when the guard has removed
-    /// the addresses (R10 and R11 of `PROTOCOL.md`).
+    /// Orders the guard to remove the VIP's addresses, which ends this node's hold. The
+    /// resignation, which names `successor`, follows when the guard has removed them (R10 and R11
+    /// of `PROTOCOL.md`).
     pub(crate) fn release(&mut self, successor: Option<MemberId>, cause: Cause, now: Time) {
         self.actions.push(ElectionAction::Release {
             drain: successor.is_some() && cause.leaves_holder_working(),
@@ -374,8 +391,8 @@ impl Election {
         self.wake_at(now + GUARD_ANSWER);
     }
 
-    /// Ends this node's hold or attempt, because a reload has replaced all addresses of the VIP
-    /// (R22 of `PROTOCOL.md`).
+    /// Ends this node's hold of the VIP, or its attempt to acquire it, because a reload has
+    /// replaced all addresses of the VIP (R22 of `PROTOCOL.md`).
     pub(crate) fn replace_addresses(&mut self, now: Time) {
         match self.state {
             Holding { .. } => self.release(None, Cause::AddressesReplaced, now),
@@ -412,8 +429,8 @@ impl Election {
 /// The handling of the guard's reports and of resignations. These methods never begin an attempt or
 /// order a hold: only [`Election::update`] does, once all inputs are read.
 impl Election {
-    /// Extends the present hold to `end`, which the guard has confirmed. Returns `false`, and
-    /// changes nothing, if there is no hold or `end` would shorten it.
+    /// Extends this node's hold (lease) of the VIP to `end`, which the guard has confirmed. Returns
+    /// `false`, and changes nothing, if there is no hold or `end` would shorten it.
     pub(crate) fn extend_hold(&mut self, end: Time) -> bool {
         let Holding { until, .. } = &mut self.state else {
             return false;
@@ -513,8 +530,8 @@ impl Election {
         }
     }
 
-    /// Counts a probe as sent. The guard has read all earlier replies, and has then sent the probe
-    /// that was ordered at `requested_at`.
+    /// Counts an ARP or ND probe as sent, and schedules the next one. The guard has read all
+    /// earlier replies, and has then sent the probe that was ordered at `requested_at`.
     pub(crate) fn probe_confirmed(&mut self, requested_at: Time, situation: &Situation<'_>) {
         if let Claiming(vacancy, attempt) = &mut self.state
             && attempt.probe == Probe::RequestedAt(requested_at)
@@ -541,7 +558,7 @@ impl Election {
     }
 }
 
-/// What the rest of the core reads.
+/// The methods by which the rest of the core queries the election, and saves and restores it.
 impl Election {
     pub(crate) fn take_actions(&mut self) -> Vec<ElectionAction> {
         std::mem::take(&mut self.actions)
@@ -551,9 +568,9 @@ impl Election {
         self.deadline
     }
 
-    /// Whether only an input or the deadline can change the state, so that rounds may skip this
-    /// VIP. That is not so during a vacancy or a conflict, whose rules also depend on the passing
-    /// of time.
+    /// Whether only an input or the deadline can change the election's state, so that the control
+    /// loop may skip this VIP. That is not so while the VIP has no holder or two holders, because
+    /// those rules also depend on the passing of time.
     pub(crate) fn is_stable(&self, situation: &Situation<'_>) -> bool {
         let mut other_holders = situation.members.holders(situation.vip);
         match self.state {
@@ -568,7 +585,8 @@ impl Election {
         self.term
     }
 
-    /// The state as RFC 9568 names it.
+    /// The state of the VIP on this node, reduced to the three states of VRRP (RFC 9568):
+    /// Initialize, Backup or Active.
     pub(crate) fn public_state(&self) -> VipState {
         match self.state {
             Initialize => VipState::Initialize,
@@ -577,7 +595,8 @@ impl Election {
         }
     }
 
-    /// The state to advertise. It is `Active` only while the kernel answers for the address.
+    /// The VIP's state for this node's advertisements. It is `Active` only while the kernel answers
+    /// for the address.
     ///
     /// After its hold has expired, the node advertises `Initialize` until it has resigned.
     /// Otherwise another holder could hand the VIP to it, then receive the late resignation, and
@@ -606,8 +625,8 @@ impl Election {
         if is_present { self.last_holder } else { None }
     }
 
-    /// The beginning and the end of this node's hold. `None` without one, or while it is being
-    /// released.
+    /// When this node began to hold the VIP, and when the hold ends unless it is renewed. `None` if
+    /// the node doesn't hold the VIP, or is releasing it.
     pub(crate) fn hold(&self) -> Option<(Time, Time)> {
         if let Holding { since, until } = self.state {
             Some((since, until))
@@ -627,13 +646,14 @@ impl Election {
         self.is_attempting() && !self.is_address_answered()
     }
 
-    /// Whether this node probes the address, or has ordered the hold.
+    /// Whether this node is trying to take the VIP: it probes the address, or has ordered the guard
+    /// to add it.
     pub(crate) fn is_attempting(&self) -> bool {
         matches!(self.state, Claiming(..) | Acquiring { .. })
     }
 
-    /// When this node made its current claim; `None` unless it claims and still probes. A change of
-    /// this time has to be advertised at once.
+    /// When this node announced its current claim to the VIP. `None` unless it advertises a claim
+    /// and still probes the address. A change of this time has to be advertised at once.
     pub(crate) fn claimed_at(&self) -> Option<Time> {
         if let Claiming(_, attempt) = self.state {
             self.claims().then_some(attempt.claimed_at)
@@ -642,12 +662,14 @@ impl Election {
         }
     }
 
-    /// Whether this node has ordered a hold, and waits for the guard's confirmation.
+    /// Whether this node has ordered the guard to add the VIP's addresses, and waits for the
+    /// confirmation.
     pub(crate) fn is_acquiring(&self) -> bool {
         matches!(self.state, Acquiring { .. })
     }
 
-    /// Whether another machine answers this node's probes.
+    /// Whether this node wants to take the VIP, but another machine answers its ARP or ND probes
+    /// for the address.
     pub(crate) fn is_address_answered(&self) -> bool {
         matches!(&self.state, Claiming(vacancy, _) if vacancy.is_answered())
     }
@@ -657,7 +679,8 @@ impl Election {
         !matches!(self.state, Acquiring { .. } | Releasing { .. })
     }
 
-    /// Whether this node needs the votes of a majority for the VIP now, and for what.
+    /// Whether this node needs the votes of a majority for the VIP now: to acquire it, to keep
+    /// holding it, or not at all.
     pub(crate) fn intent(&self) -> Intent {
         match &self.state {
             Acquiring { .. } | Holding { .. } | Releasing { .. } => Intent::Hold,
@@ -666,7 +689,8 @@ impl Election {
         }
     }
 
-    /// The state for the new daemon of an upgrade. Call this right after the hold was renewed.
+    /// The election's state for the new daemon of an upgrade. Call this right after the hold was
+    /// renewed, because the saved end of the hold is that of a renewal at this moment.
     pub(crate) fn save(&self, situation: &Situation<'_>) -> SavedElection {
         SavedElection {
             term: self.term,

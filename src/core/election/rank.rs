@@ -10,12 +10,14 @@ use crate::model::{ADDRESS_OWNER, Time, VipAdvertisement, VipId};
 /// Each node advertises its own rank, so all nodes have the same order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
-    /// The node holds the leader of the VIP's group.
+    /// The VIP is in a group, and the node holds the group's first VIP (its leader), which the
+    /// other VIPs follow.
     pub(crate) is_pinned: bool,
     /// The node has priority 255, so its kernel always answers for the address.
     pub(crate) is_owner: bool,
     pub(crate) faults: Reverse<u8>,
-    /// A node whose file is older than that of the last holder ranks lower.
+    /// The node's configuration file is older than that of the VIP's last holder, which lowers its
+    /// rank.
     pub(crate) has_older_file: Reverse<bool>,
     pub(crate) effective_priority: u8,
     /// An operator has moved the VIP to the node.
@@ -44,7 +46,8 @@ impl Rank {
         }
     }
 
-    /// Compares two ranks without position and address. A holder wins a tie before those count.
+    /// Compares two ranks without the two tie-breakers: the position for `placement = "spread"`,
+    /// and the IP address. A holder wins a tie before these two count.
     pub fn compare_merit(self, other: Self) -> Ordering {
         let tied = Self {
             position: other.position,
@@ -59,8 +62,8 @@ impl Rank {
     }
 
     /// This backup's rank for a comparison with the holder. Fewer faults don't put it ahead of the
-    /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may tell
-    /// the primary database from a replica.
+    /// holder if it fails a tracked check that the holder passes (`fails_check`). That check may
+    /// tell the primary database from a replica.
     #[must_use]
     pub(crate) fn beside_holder(mut self, holder: Self, fails_check: bool) -> Self {
         if fails_check && self.has_fewer_faults_than(holder) {

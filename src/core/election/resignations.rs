@@ -11,11 +11,12 @@ const FIRST_RETRY: Duration = Duration::from_millis(10);
 /// A resignation is sent at most this often. By the last attempt, after about five seconds, the
 /// advertisements have shown that the hold has ended.
 const MAX_ATTEMPTS: u32 = 10;
-/// The number of messages that are kept: enough for 500 VIPs and 32 members. The oldest ones are
-/// dropped first.
+/// The most unacknowledged resignation messages that are kept for resending: enough for 500 VIPs
+/// and 32 members. The oldest ones are dropped first.
 const CAPACITY: usize = 16_384;
 
-/// The resignations that are not acknowledged yet.
+/// This node's resignations (messages that it has released a VIP) that members have not
+/// acknowledged yet, and that are therefore resent.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Outbox {
     messages: Vec<Pending>,
@@ -49,7 +50,7 @@ impl Outbox {
         }
     }
 
-    /// Adds a message whose first attempt is due at once.
+    /// Queues a resignation for one member. Its first sending is due at once.
     fn push(&mut self, to: MemberId, resignation: Resignation) {
         if self.messages.len() >= CAPACITY {
             self.messages.remove(0);
@@ -62,7 +63,8 @@ impl Outbox {
         });
     }
 
-    /// Removes the message that `from` has acknowledged, and returns it.
+    /// Removes the resignation with this `id` that member `from` has acknowledged, and returns it.
+    /// `None` if it isn't queued.
     pub(crate) fn acknowledge(&mut self, from: MemberId, id: u32) -> Option<Resignation> {
         let is_acknowledged =
             |message: &Pending| (message.to, message.resignation.id) == (from, id);
@@ -70,7 +72,8 @@ impl Outbox {
         Some(self.messages.remove(position).resignation)
     }
 
-    /// Returns the messages to send now, and schedules their next attempts.
+    /// Returns the resignations to send now, each with its recipient, and schedules their next
+    /// attempts.
     pub(crate) fn take_due(&mut self, now: Time) -> Vec<(MemberId, Resignation)> {
         let mut due = Vec::new();
         self.messages.retain_mut(|message| {
@@ -85,12 +88,13 @@ impl Outbox {
         due
     }
 
-    /// When the next message is due.
+    /// When the next resignation has to be sent or resent. `None` if none is queued.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.messages.iter().map(|message| message.send_at).min()
     }
 
-    /// The members that have not acknowledged all messages yet.
+    /// The members that have not acknowledged all of this node's resignations yet, once for each
+    /// queued message.
     pub(crate) fn recipients(&self) -> impl Iterator<Item = MemberId> {
         self.messages.iter().map(|message| message.to)
     }

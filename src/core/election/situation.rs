@@ -1,4 +1,5 @@
-//! Everything outside an election's own state that its rules depend on.
+//! The view of the cluster from which the election of one VIP decides: the other nodes' holds,
+//! claims and ranks, the majority's votes, and the timers.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,21 +11,23 @@ use crate::members::{Advertising, Members, suspect_after};
 use crate::model::timing::{self, GRANT_MARGIN, SENIORITY, Timing};
 use crate::model::{Cause, Mac, MemberId, ProbeMethod, Time, VipId, VipState};
 
-/// The cluster at one moment, as the election of one VIP sees it.
+/// All that the election of one VIP reads besides its own state, at one moment: the members'
+/// advertisements, the majority's votes, this node's rank, and the timers.
 #[derive(Clone)]
 pub(crate) struct Situation<'a> {
     /// The time of the decision. All messages that had arrived by then have been read (R1 of
     /// `PROTOCOL.md`).
     pub(crate) now: Time,
     pub(crate) vip: VipId,
-    /// The addresses that a hold covers.
+    /// The IP addresses that the election is about. With a majority, each of them needs votes.
     pub(crate) addresses: Arc<[IpAddr]>,
     pub(crate) me: MemberId,
     pub(crate) own: Own,
     pub(crate) members: &'a Members,
     pub(crate) quorum: Option<&'a Quorum>,
     pub(crate) timing: Timing,
-    /// See [`VipSettings::dead_interval`](crate::VipSettings::dead_interval).
+    /// How long this node waits for a silent holder before it claims the VIP. `None` for the
+    /// default; see [`VipSettings::dead_interval`](crate::VipSettings::dead_interval).
     pub(crate) dead_interval: Option<Duration>,
     /// The number of VIPs in this node's configuration.
     pub(crate) vips: usize,
@@ -34,13 +37,14 @@ pub(crate) struct Situation<'a> {
     pub(crate) lost_majority_at: Time,
 }
 
-/// What the election needs to know about this node as a candidate. The policy provides it.
+/// This node's properties as a candidate in the election of one VIP, such as its eligibility and
+/// rank. The policy provides them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Own {
-    /// Why this node isn't eligible; `None` if it is.
+    /// Why this node may not hold the VIP; `None` if it may.
     pub(crate) ineligibility: Option<Cause>,
-    /// False while this node has no running guard, or leaves a vacant VIP to a better node that is
-    /// still starting.
+    /// Whether this node would take the VIP if it had no holder. False while the node has no
+    /// running guard, or leaves the VIP to a better node that is still starting.
     pub(crate) wants_vip: bool,
     pub(crate) rank: Rank,
     pub(crate) preempts: bool,
@@ -72,8 +76,9 @@ impl Situation<'_> {
             .filter(|at| self.now < *at)
     }
 
-    /// When the last claim expires, of the members whose rank `counts` accepts. `None` if none of
-    /// them has a valid claim (R6 of `PROTOCOL.md`).
+    /// When the last valid claim of a member expires. A claim is the announcement that a node is
+    /// about to take the VIP. Only members whose rank `counts` accepts are considered. `None` if
+    /// none of them has a valid claim (R6 of `PROTOCOL.md`).
     ///
     /// The claim of a dead member counts, too, because its guard can still have the order to add
     /// the address.
@@ -89,8 +94,9 @@ impl Situation<'_> {
         ends.max().filter(|until| self.now < *until)
     }
 
-    /// Until when this node waits for the claims of the members whose rank `counts` accepts (R6 of
-    /// `PROTOCOL.md`).
+    /// Until when this node must not take the VIP, because a member whose rank `counts` accepts has
+    /// announced that it is about to take it (a claim; R6 of `PROTOCOL.md`). `None` if it needn't
+    /// wait.
     ///
     /// A node that has the votes of a majority doesn't wait. The sender of a claim may never
     /// receive this node, and would then never withdraw.
@@ -152,8 +158,9 @@ impl Situation<'_> {
         is_eligible.then(|| noticed_at.min(successor.suspect_at()) + self.claim_time() / 2)
     }
 
-    /// By how much this node's slot is later after a failed attempt (R7 of `PROTOCOL.md`). With a
-    /// majority, the other candidates first have to wait until this node's grants have expired.
+    /// How much later this node may claim the VIP after a failed attempt to acquire it, so that the
+    /// other candidates go first (R7 of `PROTOCOL.md`). With a majority, they first have to wait
+    /// until the votes for this node have expired. Zero if there is no other candidate.
     pub(super) fn time_for_other_candidates(&self) -> Duration {
         if self.members.candidates(self.vip, self.now).next().is_none() {
             return Duration::ZERO;
@@ -185,14 +192,16 @@ impl Situation<'_> {
             .count() as u32
     }
 
-    /// Until when a majority grants the VIP to this node. `None` if it needs no grants.
+    /// Until when a majority of the voters grants the VIP to this node. The time is in the past
+    /// without a majority. `None` with `quorum = "none"`.
     pub(crate) fn granted_until(&self) -> Option<Time> {
         self.quorum
             .map(|quorum| quorum.granted_until(&self.addresses))
     }
 
-    /// When a hold that is ordered or renewed now ends: after the hold time, or earlier with the
-    /// grants of the majority (R8 and R13 of `PROTOCOL.md`).
+    /// When a hold (the lease of the VIP at the guard) ends that is ordered or renewed now: after
+    /// the hold time, or earlier if the majority's votes expire first (R8 and R13 of
+    /// `PROTOCOL.md`).
     pub(crate) fn hold_end(&self) -> Time {
         let until = self.now + self.timing.hold();
         self.granted_until()
@@ -200,7 +209,7 @@ impl Situation<'_> {
     }
 
     /// When and why a holder has to release the VIP even if its guard would keep the addresses: the
-    /// fence closes, or the grants are about to expire.
+    /// fence starts to drop the VIP's packets, or the majority's votes are about to expire.
     pub(super) fn limit_of_hold(&self) -> (Time, Cause) {
         match self.granted_until() {
             Some(until) => (
@@ -237,6 +246,8 @@ impl Situation<'_> {
         let own_age = self.now.since(since);
         let other_age = other.vip.held_for + self.now.since(other.member.advertised_at());
         let is_tie = self.own.rank.compare_merit(Rank::of(other)).is_eq();
+        // Unless the higher rank preempts, the older hold stays. The two thresholds differ by more
+        // than the error of an advertised age, so that the two holders never both stay.
         if self.own.rank > Rank::of(other) {
             let preempts = self.own.preempts && !is_tie;
             !preempts && other_age > own_age + SENIORITY / 2

@@ -12,14 +12,15 @@ use crate::guard::ProbeTarget;
 use crate::model::timing::{self, PROBE_INTERVAL_AFTER_REPLY, Timing};
 use crate::model::{ADDRESS_OWNER, Cause, Mac, MemberId, Phases, ProbeMethod, Time, VipState};
 
-/// The number of probes that every takeover needs, even after a resignation (R4 of `PROTOCOL.md`).
-/// The guard sends the third one after it has read the replies to the other two.
+/// The number of unanswered ARP or ND probes that every takeover of a VIP needs, even after a
+/// resignation (R4 of `PROTOCOL.md`). The guard sends the third one after it has read the replies
+/// to the other two.
 const LAST_PROBES: u32 = 3;
 /// The number of unanswered probes before a takeover from a silent holder. With that many, it is
 /// unlikely that all probes to a working holder are lost.
 const PROBES: u32 = 11;
-/// One more probe is needed for each 20 per mille of measured packet loss. At 20 % loss, 21 probes
-/// all fail in one of 10^9 cases.
+/// The measured packet loss, in per mille, for which a takeover needs one more unanswered probe. At
+/// 20 % loss, the 21 probes to a working holder all fail in one of 10^9 cases.
 const LOSS_PER_PROBE: u32 = 20;
 
 /// This node's record of a VIP without a holder. It lasts from the loss of the holder until this
@@ -33,21 +34,24 @@ pub(super) struct Vacancy {
     began_at: Time,
     /// How long the last holder had been silent when the vacancy began.
     silent_for: Duration,
-    /// When the best candidate may claim the VIP. The others follow in later slots.
+    /// When the best candidate may claim the vacant VIP. The others follow in later time slots, in
+    /// the order of their ranks.
     slots_from: Time,
     probes_left: u32,
-    /// The machine whose reply has last restarted the count of unanswered probes.
+    /// The MAC address of the machine whose ARP or ND reply has last restarted the count of
+    /// unanswered probes.
     responder: Option<Mac>,
-    /// A reply has arrived since the last probe was confirmed.
+    /// Another machine has answered for the address since the guard confirmed the last probe.
     has_new_reply: bool,
-    /// Since when ARP or ND packets have restarted the count of probes without an ICMP echo reply
-    /// that proves the address to be in use.
+    /// Since when only ARP or ND packets, which can be forged, have shown the address to be in use.
+    /// An ICMP echo reply restarts this time. After one address lifetime, such packets stop
+    /// delaying the takeover.
     unproven_since: Option<Time>,
 }
 
 impl Vacancy {
-    /// The vacancy of a VIP that no holder advertises. `last_holder` is the holder that this node
-    /// has last seen.
+    /// Creates the record for a VIP that no node advertises as its holder, without a resignation.
+    /// `last_holder` is the holder that this node has last seen.
     pub(super) fn after_silence(last_holder: Option<MemberId>, situation: &Situation<'_>) -> Self {
         let silent = situation
             .members
@@ -103,7 +107,8 @@ impl Vacancy {
         self.successor == Some(node)
     }
 
-    /// The number of nodes that may claim the VIP before this one.
+    /// The number of nodes that may claim the vacant VIP before this one: the named successor, and
+    /// the candidates of higher rank.
     fn place(&self, situation: &Situation<'_>) -> u32 {
         if self.is_left_to(situation.me) {
             return 0;
@@ -128,8 +133,8 @@ impl Vacancy {
             })
     }
 
-    /// Restarts the order of the slots, because this node can't claim now. When it can again, it
-    /// first leaves the better candidates their turns.
+    /// Restarts the sequence of time slots in which the candidates may claim the VIP, because this
+    /// node can't claim now. When it can again, it first leaves the better candidates their turns.
     pub(super) fn postpone(&mut self, now: Time) {
         self.slots_from = self.slots_from.max(now);
     }
@@ -217,8 +222,8 @@ impl Vacancy {
         }
     }
 
-    /// The destination of the next probe: the machine that has last answered, or else the silent
-    /// holder. The last probes are broadcasts.
+    /// The destination of the next ARP or ND probe: the machine that has last answered, or else the
+    /// silent holder. The last three probes are broadcasts.
     pub(super) fn target(&self, situation: &Situation<'_>) -> ProbeTarget {
         let mac = self.responder.or_else(|| {
             if self.follows_resignation() {
@@ -244,7 +249,8 @@ impl Vacancy {
         )
     }
 
-    /// Counts a probe as sent. Returns when the next one is due.
+    /// Counts an ARP or ND probe as sent, so that one fewer is needed before the takeover. Returns
+    /// when the next one is due.
     pub(super) fn count_probe(&mut self, situation: &Situation<'_>) -> Time {
         self.probes_left = self.probes_left.saturating_sub(1);
         let is_answered = std::mem::take(&mut self.has_new_reply);

@@ -9,7 +9,7 @@ macro_rules! index_type {
         pub struct $name(pub usize);
 
         impl $name {
-            /// The position of each item of a list.
+            /// The index of each item of a list, in ascending order.
             pub fn all<T>(list: &[T]) -> impl Iterator<Item = Self> + Clone + use<T> {
                 (0..list.len()).map(Self)
             }
@@ -54,6 +54,6 @@ index_type! {
     InterfaceIndex
 }
 
-/// Positions among the addresses of one VIP.
+/// A range of indices into the list of one VIP's addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressRange(pub Range<usize>);

@@ -1,13 +1,14 @@
-//! The decisions of the guard: when the kernel has the addresses of a VIP, and when it may answer
-//! for them.
+//! The decisions of the guard, the privileged process that adds and removes the addresses of VIPs:
+//! when the kernel has these addresses, and when it may answer for them.
 //!
 //! The guard process passes events to [`Guard::handle`], and carries out the actions of
 //! [`Guard::next_action`] one after the other. Any action can take long, because other programs
 //! lock the kernel, or because the process gets no CPU time. So the guard plans its work as steps,
 //! and each step decides with the time at which the step before it has finished.
 //!
-//! Periodic work follows the renewal of the leases, the guard's *tick*, so that an idle guard wakes
-//! rarely.
+//! The guard regularly renews the *leases*, which are the lifetimes of the addresses in the kernel.
+//! That renewal is the guard's *tick*. All other periodic work follows the tick, so that an idle
+//! guard wakes rarely.
 
 mod index;
 mod protocol;
@@ -35,24 +36,26 @@ pub use self::reachability::{Network, ReachabilityWatch};
 pub use self::ring::{Ring, Shares};
 pub use self::vip::{GuardedVip, count_recent};
 
-/// When the daemon has died, the guard resigns in its name. It repeats the resignations after these
-/// pauses, in case a datagram is lost.
+/// When the daemon has died, the guard sends the other nodes resignations from its VIPs. The guard
+/// repeats them after these pauses, in case a datagram is lost.
 const RESIGNATION_PAUSES: [Duration; 2] = [Duration::from_millis(4), Duration::from_millis(8)];
-/// How long a guard that exits keeps the ring's firewall rules after a VIP has left this node.
-/// Other nodes pass packets of the VIP to this node until they have taken it out of their ring.
+/// How long an exiting guard keeps its firewall rules for a VIP after the VIP has left this node.
+/// Other nodes keep passing the VIP's packets to this node until they have removed it from their
+/// ring, the chain of nodes that have connections of the VIP.
 const LAST_COPIES: Duration = HOLD_RENEWAL.saturating_add(Duration::from_millis(50));
 /// The most addresses that one action probes or pings. Hundreds of packets take long, and the guard
 /// can send its heartbeat only between two actions.
 const ADDRESSES_PER_ACTION: usize = 100;
-/// The guard reads the replies to its probes before it has probed this many addresses. The socket
-/// has room for about 250 replies, and one probe can get several.
+/// The guard reads the replies to its ARP or ND probes before it has probed this many addresses.
+/// The socket has room for about 250 replies, and one probe can get several.
 const ADDRESSES_PER_READ: usize = 16;
-/// The last probes before a takeover from a silent holder are broadcasts. Each is also sent this
-/// many times by unicast to that holder. If 40 % of the packets are lost in each direction, all 40
-/// probes stay unanswered in one of fifty million cases.
+/// How often each of the last ARP or ND probes before a takeover from a silent holder is repeated
+/// by unicast to that holder. The probes themselves are broadcasts. If 40 % of the packets are lost
+/// in each direction, all 40 probes stay unanswered in one of fifty million cases.
 const REPETITIONS_OF_LAST_PROBES: usize = 6;
 
-/// Something that has happened to the guard.
+/// An input of the guard's state machine: an order of the daemon, a timer, a result from the
+/// kernel, or a packet from the network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuardEvent {
     /// The daemon's orders from one packet have arrived.
@@ -65,45 +68,54 @@ pub enum GuardEvent {
     Finished(Vec<VipIndex>),
     /// The kernel has finished [`GuardAction::Renew`]. The list has the VIPs for which it failed.
     Renewed(Vec<VipIndex>),
-    /// The kernel refuses the rules for hidden VIPs.
+    /// The kernel refuses the firewall rules for hidden VIPs. These are VIPs that this node keeps
+    /// on the loopback interface for its open connections, without answering ARP or ND for them.
     RingRulesRefused,
-    /// A check has found the fence of a VIP open (true) or closed.
+    /// A check has found the fence of a VIP open (true) or closed. The fence is the packet filter
+    /// that drops a VIP's packets when the node hangs.
     FenceChecked(VipIndex, bool),
-    /// The previous guard process has left a hidden VIP on the loopback interface.
+    /// The previous guard process has left this VIP on the loopback interface, where it was kept
+    /// for draining connections.
     WasDraining(VipIndex),
     /// The interface of a VIP lacks one of its addresses.
     AddressMissing(VipIndex),
     /// A VIP has to be announced again: its interface has another MAC address, or can now have more
     /// of the VIP's addresses, for example because IPv6 was switched on.
     InterfaceChanged(VipIndex),
-    /// Another machine has announced a VIP, or has answered a probe.
+    /// The machine with this MAC address has announced a VIP's address by ARP or ND, or has
+    /// answered a probe for it.
     Claimed(VipIndex, Mac),
-    /// Another machine has probed a VIP.
+    /// The machine with this MAC address has sent an ARP or ND probe for a VIP's address, so it may
+    /// be about to take that address.
     Probed(VipIndex, Mac),
     /// An address of a VIP has answered an ICMP echo request.
     EchoReply(VipIndex),
 
     /// The daemon has sent the MAC addresses of the other nodes.
     Nodes(BTreeSet<Mac>),
-    /// Another node reaches this machine on the network of an interface.
+    /// Another node reaches the machine with this IP address on the network of an interface. The
+    /// guard tests whether this node reaches that machine, too.
     TryNeighbour(InterfaceIndex, IpAddr),
     /// An ARP or ND packet has arrived on an interface, from an address that is not a VIP.
     Heard(InterfaceIndex, IpAddr, Mac),
-    /// The result of [`GuardAction::ReadNetworks`].
+    /// The result of [`GuardAction::ReadNetworks`]: the gateways and neighbours of the VIPs'
+    /// interfaces.
     Networks(Vec<Network>),
-    /// The result of [`GuardAction::CheckSpreading`] for a VIP and its peer.
+    /// The result of [`GuardAction::CheckSpreading`] for a VIP: which test datagrams have come back
+    /// from the node with this MAC address.
     SpreadingChecked(VipIndex, Mac, Reached),
-    /// This node has passed packets on in a ring since the last renewal.
+    /// Since the last renewal of the firewall rules, this node has passed packets of a VIP on to
+    /// another node, because it doesn't have their connections.
     PassedOn {
-        /// The IP version of the packets.
+        /// The packets that were passed on are IPv6 (true) or IPv4.
         is_ipv6: bool,
-        /// The host's firewall has let at least one out.
+        /// The host's firewall has let at least one of the passed-on packets out.
         have_left: bool,
     },
 }
 
-/// What the guard process does. It finishes an action before it asks for the next one, except for
-/// `Renew`.
+/// An action that the guard's state machine asks the guard process to carry out. The process
+/// finishes each action before it asks for the next one, except for `Renew`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuardAction {
     /// Queues a report for the daemon. The process sends the queue before it waits, and when no
@@ -119,8 +131,8 @@ pub enum GuardAction {
 
     /// Removes the stale addresses of an earlier guard: these VIPs from their interfaces, and all
     /// VIPs that don't drain from the loopback interface. The process exits if the kernel refuses
-    /// that. [`GuardEvent::AddressMissing`] follows for each inherited hold whose addresses are
-    /// gone.
+    /// that. [`GuardEvent::AddressMissing`] follows for each VIP that was taken over from the
+    /// earlier guard, but whose addresses are gone.
     RemoveLeftovers(Vec<VipIndex>),
     /// Adds the addresses of VIPs to their interfaces, or to the loopback interface if they drain.
     /// [`GuardEvent::Finished`] follows.
@@ -129,39 +141,47 @@ pub enum GuardAction {
     RemoveAddresses(Vec<VipIndex>),
     /// Removes VIPs from the loopback interface. [`GuardEvent::Finished`] follows.
     RemoveFromLoopback(Vec<VipIndex>),
-    /// Starts to renew the firewall rules for hidden VIPs, and the fence and address lifetimes of
-    /// these VIPs. Unless the list is empty, [`GuardEvent::Renewed`] follows, and
-    /// [`GuardEvent::FenceChecked`] for each held VIP.
+    /// Starts to renew what would expire in the kernel: the firewall rules for VIPs that drain on
+    /// the loopback interface, and for these VIPs the address lifetimes and the fence (the packet
+    /// filter that silences a hung node). Unless the list is empty, [`GuardEvent::Renewed`]
+    /// follows, and [`GuardEvent::FenceChecked`] for each held VIP.
     Renew(Vec<VipIndex>),
-    /// Waits for [`GuardEvent::Renewed`].
+    /// Waits until the kernel has finished the running renewal of addresses and rules, which
+    /// [`GuardEvent::Renewed`] reports.
     AwaitRenewal,
-    /// Adapts the rules for hidden VIPs to [`GuardedVip::needs_hiding`] and
-    /// [`GuardedVip::needs_ring_rules`].
+    /// Updates the firewall rules that hide draining VIPs from ARP and ND, and that pass packets of
+    /// unknown connections to the next node. [`GuardedVip::needs_hiding_from_arp`] and
+    /// [`GuardedVip::needs_ring_rules`] select the VIPs.
     UpdateRingRules,
     /// Resets the TCP connections of all programs at the addresses of VIPs.
     ResetConnections(Vec<VipIndex>),
-    /// Starts to reset the connections that [`GuardedVip::applicable`] leaves of the order, and
-    /// reports [`VipReport::Connections`].
+    /// Starts to reset the ordered kinds of a VIP's TCP connections, as far as
+    /// [`GuardedVip::applicable_resets`] allows. Then reports the number of remaining connections
+    /// with [`VipReport::Connections`].
     CountConnections(VipIndex, Reset),
 
-    /// Replaces the whole fence, according to [`GuardedVip::fence_open_for`] and
-    /// [`GuardedVip::is_fence_suspended`].
+    /// Replaces all rules of the fence (the packet filter that silences the VIPs of a hung node),
+    /// according to [`GuardedVip::fence_open_for`] and [`GuardedVip::is_fence_suspended`].
     InstallFence,
-    /// Adds VIPs to the fence, and lets their packets pass for [`GuardedVip::fence_open_for`].
+    /// Adds VIPs to the fence (the packet filter that silences a hung node), and lets their packets
+    /// pass for [`GuardedVip::fence_open_for`].
     OpenFence(Vec<VipIndex>),
-    /// Keeps the fence of VIPs open for at least [`GuardedVip::fence_open_for`], or opens it again.
-    /// This must never shorten the time: beacons extend it too, and the guard may not know of the
-    /// latest ones.
+    /// Makes the fence (the packet filter that silences a hung node) pass the packets of VIPs for
+    /// at least [`GuardedVip::fence_open_for`], even if it has closed. This must never shorten the
+    /// time: the daemon's multicast advertisements extend it too, and the guard may not have seen
+    /// the latest ones.
     ExtendFence(Vec<VipIndex>),
     /// Lets the kernel drop all packets from and to VIPs.
     CloseFence(Vec<VipIndex>),
-    /// Removes the fence around VIPs whose addresses are gone.
+    /// Removes VIPs whose addresses are gone from the fence (the packet filter that silences a hung
+    /// node).
     RemoveFence(Vec<VipIndex>),
-    /// Removes the whole fence for good.
+    /// Removes all rules of the fence (the packet filter that silences a hung node), before the
+    /// guard exits.
     UninstallFence,
 
     /// Announces VIPs by gratuitous ARP or ND, and reports [`VipReport::Announced`] for each. The
-    /// flag is true for the first announcement of a hold.
+    /// flag is true for the first announcement since this node took the VIP.
     Announce(Vec<(VipIndex, bool)>),
     /// Reads the ARP, ND and ICMP packets of other machines, and passes them to the guard as
     /// events.
@@ -170,16 +190,21 @@ pub enum GuardAction {
     Ping(VipIndex, AddressRange),
     /// Sends ARP or ND probes for a range of a VIP's addresses.
     Probe(VipIndex, AddressRange, ProbeTarget),
-    /// Passes the ARP packets of other machines to the guard, and then [`GuardEvent::Networks`].
+    /// Reads the ARP packets of other machines and passes them to the guard as events. Then reports
+    /// the gateways and neighbours of the VIPs' interfaces with [`GuardEvent::Networks`].
     ReadNetworks,
     /// Starts to read the kernel's routes and neighbours again.
     ReadRoutes,
-    /// Sends ARP or ND requests on an interface: by unicast to those machines that have a MAC address.
+    /// Sends ARP or ND requests for these addresses on an interface. A request goes by unicast if
+    /// its entry has a MAC address.
     Ask(InterfaceIndex, Vec<(IpAddr, Option<Mac>)>),
-    /// Renews the spreading rules, and sends the datagrams of the spread check for VIPs to their
-    /// peers. [`GuardEvent::SpreadingChecked`] follows, with the replies since the round before.
+    /// Runs one attempt of the spread check, which tests whether a VIP's packets arrive here when
+    /// another node passes them on. Renews the rules that spread clients over the nodes, and sends
+    /// test datagrams for each VIP to the given MAC address. [`GuardEvent::SpreadingChecked`]
+    /// follows, with the replies since the previous attempt.
     CheckSpreading(Vec<(VipIndex, Mac)>),
-    /// Sends resignations to the other nodes, in the daemon's name.
+    /// Announces to the other nodes that this node has released VIPs, on behalf of a daemon that is
+    /// dead or hangs.
     Resign(Vec<Resignation>),
     /// Waits for this time.
     Pause(Duration),
@@ -192,19 +217,23 @@ pub enum GuardAction {
 #[derive(Debug, Clone)]
 enum PlannedStep {
     Act(GuardAction),
-    /// Probes a VIP. The time comes from the daemon's order, and the report repeats it.
+    /// Sends ARP or ND probes for a VIP. The time comes from the daemon's order, and the report to
+    /// the daemon repeats it.
     Probe(VipIndex, ProbeTarget, Time),
     ReportProbed(VipIndex, Time),
     Announce,
     Renew,
-    /// Runs the rounds of the reachability check and of the spread check that are due.
+    /// Runs the attempts of the guard's two network tests that are due: whether neighbours answer
+    /// (reachability check), and whether packets that a peer passes on arrive (spread check).
     Check,
-    /// Continues or ends the inherited holds, after the kernel has added their addresses.
+    /// Keeps or gives up the VIPs that the previous guard process held, after the kernel was asked
+    /// to add their addresses.
     Inherited(Vec<VipIndex>),
     Start(Vec<NewHold>),
     OpenFence(Vec<VipIndex>),
     FenceOpened(Vec<VipIndex>),
-    /// Suspends (true) or resumes the fence of all VIPs on the interface of this one.
+    /// Suspends (true) or resumes the fence (the packet filter that silences a hung node) for all
+    /// VIPs on the same interface as this VIP.
     SuspendFence(VipIndex, bool),
     ExtendFence(Vec<VipIndex>),
     AddAddresses(Vec<VipIndex>),
@@ -217,7 +246,8 @@ enum PlannedStep {
     /// Releases VIPs. The flag is true if the VIP drains, so that its open connections continue.
     Release(BTreeMap<VipIndex, bool>),
     AddToLoopback(Vec<VipIndex>),
-    /// Puts released VIPs on the loopback interface, without a ring.
+    /// Puts released VIPs on the loopback interface, hidden from ARP and ND, so that their
+    /// connections can be reset. No packets are passed on to other nodes.
     Hide(Vec<VipIndex>),
     /// Resets the connections of all VIPs on the loopback interface.
     Reset,
@@ -226,13 +256,14 @@ enum PlannedStep {
     RemovedFromLoopback,
     EndOverdueHolds,
     Remove(Vec<VipIndex>, RemovalReason),
-    /// Reports VIPs after their addresses were removed. Each comes with the term of the hold that
-    /// has ended.
+    /// Reports VIPs to the daemon after their addresses were removed. Each comes with the election
+    /// term in which this node held it, if it did.
     Removed(Vec<(VipIndex, Option<u32>)>, RemovalReason),
     Exit,
 }
 
-/// A hold that the daemon has ordered, and that has not begun.
+/// The daemon's order to hold a VIP until a deadline, for a VIP whose addresses the guard has not
+/// added yet.
 #[derive(Debug, Clone, Copy)]
 struct NewHold {
     vip: VipIndex,
@@ -247,16 +278,19 @@ enum RemovalReason {
     /// Another program has removed one of the VIP's addresses. The guard doesn't resign: the daemon
     /// decides which node acquires the VIP.
     Removed,
-    /// The kernel has refused an address of a new hold.
+    /// The kernel has refused to add an address of a VIP that this node was acquiring.
     Refused,
-    /// A hold that was inherited from the previous guard can't continue.
+    /// The previous guard process held the VIP, but its time has run out or the kernel refuses the
+    /// addresses.
     NotInherited,
-    /// The daemon hangs, or the fence blocks the VIP. The guard resigns, so that a peer takes over.
+    /// The daemon has not renewed the VIP in time, or the fence (the packet filter for hung nodes)
+    /// blocks the VIP. The guard resigns from the VIP, so that a peer takes over.
     Abandoned,
     DaemonEnded,
 }
 
-/// The state of one guard process.
+/// The state machine of the guard, the privileged process that adds and removes the addresses of
+/// VIPs on the daemon's orders.
 #[derive(Debug, Clone)]
 pub struct Guard {
     timing: Timing,
@@ -270,22 +304,28 @@ pub struct Guard {
     /// When the guard began to work or last sent a heartbeat; `None` while it is idle.
     busy_since: Option<Time>,
     renewal_due: Time,
-    /// The renewal that the kernel has not finished: when it began, and its VIPs.
+    /// The renewal of address lifetimes that the kernel has not finished yet: when it began, and
+    /// its VIPs.
     renewal: Option<(Time, Vec<VipIndex>)>,
-    /// The checks run with the first renewal from this time on.
+    /// The earliest time for the next regular attempt of the reachability check and the spread
+    /// check. They run with the first renewal of the address lifetimes from this time on.
     checks_due: Time,
-    /// When the new peers of the spread check get a round before the next tick.
+    /// When the next early attempt of the spread check is due. That check tests whether packets
+    /// that a peer passes on arrive here, and a new peer is tested without waiting for the regular
+    /// interval.
     quick_round_at: Option<Time>,
-    /// A renewal has made the checks due.
+    /// The periodic renewal of the address lifetimes has run, so the guard's network checks are
+    /// due.
     has_ticked: bool,
     reachability: ReachabilityWatch,
-    /// For IPv4 and IPv6.
+    /// Whether the host's firewall lets out the packets that this node passes on to other nodes:
+    /// first for IPv4, then for IPv6.
     ring_packets: [RingPackets; 2],
 }
 
 impl Guard {
-    /// Creates a guard, which continues the inherited holds, and removes the addresses of all other
-    /// VIPs.
+    /// Creates the state of a new guard process. The guard keeps the VIPs that the previous guard
+    /// held, and removes the addresses of all other VIPs.
     pub fn new(vips: Vec<GuardVip>, timing: Timing, now: Time) -> Self {
         let mut guard = Self {
             timing,
@@ -319,7 +359,7 @@ impl Guard {
         guard
     }
 
-    /// How long leases and rules last.
+    /// The settings from which the lifetimes of addresses and firewall rules are calculated.
     pub fn timing(&self) -> Timing {
         self.timing
     }
@@ -329,14 +369,17 @@ impl Guard {
         &self.vips
     }
 
-    /// The machines on the VIPs' networks.
+    /// The state of the check whether the VIPs' interfaces reach other machines, including the
+    /// machines that it has found.
     pub fn reachability(&self) -> &ReachabilityWatch {
         &self.reachability
     }
 
-    /// Whether this node takes part in the spread check of a VIP. The check's datagrams bypass the
-    /// host's firewall. So while that drops the packets of a ring, the check has to fail: the old
-    /// holder then resets the connections that would hang.
+    /// Whether this node takes part in the spread check of a VIP, which tests whether packets that
+    /// one node passes on to another arrive. The check's datagrams bypass the host's firewall. So
+    /// while that firewall drops the real packets, the node stays out and the check fails: the old
+    /// holder then resets the connections that would hang. With `active = "all"` the node always
+    /// takes part.
     pub fn checks_spreading(&self, vip: VipIndex) -> bool {
         let drops_packets = self.ring_packets.into_iter().any(RingPackets::are_dropped);
         self.vips[vip].config.is_all_active || !drops_packets
@@ -407,6 +450,8 @@ impl Guard {
                 self.act_for(draining.clone(), GuardAction::ResetConnections);
                 self.then([PlannedStep::EndDraining(draining)]);
             }
+            // Only a beacon opens a suspended fence. So an open one shows that beacons leave again,
+            // and the fence can be resumed.
             GuardEvent::FenceChecked(vip, is_open) if self.vips[vip].is_fence_suspended => {
                 if is_open {
                     self.steps.push_back(PlannedStep::SuspendFence(vip, false));
@@ -482,7 +527,8 @@ impl Guard {
         }
     }
 
-    /// The next action, now that the last one has finished.
+    /// Returns the next action for the guard process, or `None` if no work is left. Call this when
+    /// the previous action has finished.
     pub fn next_action(&mut self, now: Time) -> Option<GuardAction> {
         while self.actions.is_empty() {
             if now.since(*self.busy_since.get_or_insert(now)) >= GUARD_HEARTBEAT {
@@ -517,9 +563,9 @@ impl Guard {
             .min()
     }
 
-    /// Applies the daemon's orders. Renewals take effect at once. All releases become one step, and
-    /// so do all new holds: otherwise a hold could expire while the guard is busy with the other
-    /// VIPs.
+    /// Applies the daemon's orders. Renewals of held VIPs take effect at once. All releases become
+    /// one planned step, and so do all acquisitions: otherwise one VIP's time could run out while
+    /// the guard is busy with the others.
     fn handle_orders(&mut self, orders: Vec<(VipId, VipOrder)>, now: Time) {
         let (mut released, mut new, mut extended) =
             (BTreeMap::new(), Vec::<NewHold>::new(), Vec::new());
@@ -778,9 +824,10 @@ impl Guard {
         }
     }
 
-    /// All leases are renewed together, so that they end at the same time. The kernel removes
-    /// expired addresses in rounds about a second apart, and an address that misses a round stays
-    /// that much longer.
+    /// Starts to renew the kernel's lifetimes of all held and draining addresses, if that is due.
+    /// All are renewed together, so that they end at the same time. The kernel looks for expired
+    /// addresses about once a second, and an address that just misses one scan stays that much
+    /// longer.
     fn renew(&mut self, now: Time) {
         if self.renewal.is_some() {
             return;
@@ -847,8 +894,8 @@ impl Guard {
         {
             self.actions.push_back(GuardAction::ReadNetworks);
         }
-        let is_quick_round = self.quick_round_at.take_if(|at| now >= *at).is_some();
-        if has_ticked || is_quick_round {
+        let is_quick_attempt = self.quick_round_at.take_if(|at| now >= *at).is_some();
+        if has_ticked || is_quick_attempt {
             let mut due = self.all(|vip| has_ticked || vip.spread_check.is_urgent());
             due.retain(|vip| self.checks_spreading(*vip));
             let peers = due
@@ -991,7 +1038,7 @@ impl Guard {
         }
     }
 
-    /// Ends the holds of VIPs, and removes their addresses.
+    /// Stops holding these VIPs, and plans the removal of their addresses from their interfaces.
     fn remove(&mut self, vips: Vec<VipIndex>, reason: RemovalReason, now: Time) {
         if vips.is_empty() {
             return;
@@ -1028,16 +1075,16 @@ impl Guard {
         self.await_renewal();
     }
 
-    /// Makes the planned steps wait for a running renewal. Otherwise that renewal could add
-    /// addresses again after they were removed.
+    /// Makes the planned steps wait until the kernel has finished a running renewal of address
+    /// lifetimes. Otherwise that renewal could add addresses again after they were removed.
     fn await_renewal(&mut self) {
         if self.renewal.is_some() {
             self.then([PlannedStep::Act(GuardAction::AwaitRenewal)]);
         }
     }
 
-    /// Returns the VIPs whose addresses the kernel has refused to remove, and notes that it can
-    /// keep them until their leases end.
+    /// Returns the VIPs whose addresses the kernel has refused to remove, and records that the
+    /// kernel can keep these addresses until their lifetimes end.
     fn take_lingering(&mut self, now: Time) -> Vec<VipIndex> {
         self.refused.iter().for_each(|vip| {
             self.vips[*vip].lingers_until = Some(now + self.timing.longest_lease());
@@ -1113,8 +1160,9 @@ impl Guard {
         }
     }
 
-    /// Plans the end of the process. It removes the fence, unless that still silences an address.
-    /// It removes the rules for hidden VIPs when other nodes have stopped passing packets here.
+    /// Plans the end of the guard process. The guard removes the fence (the packet filter that
+    /// silences VIPs), unless the kernel may still have an address that it refused to remove. It
+    /// removes the rules for draining VIPs when other nodes have stopped passing packets here.
     fn exit(&mut self, now: Time) {
         if self.vips.iter().all(|vip| vip.lingers_until.is_none()) {
             self.actions.push_back(GuardAction::UninstallFence);
@@ -1161,7 +1209,7 @@ impl Guard {
             .collect()
     }
 
-    /// The VIPs among `vips` whose holds have not expired.
+    /// The VIPs among `vips` that this node holds, and whose deadline has not passed.
     fn held(&self, vips: &[VipIndex], now: Time) -> Vec<VipIndex> {
         vips.iter()
             .copied()

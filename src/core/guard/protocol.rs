@@ -1,4 +1,5 @@
-//! What daemon and guard send each other about VIPs.
+//! The messages about VIPs between the daemon and the guard, the privileged process that adds and
+//! removes their addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::ring::Ring;
 use crate::model::{ConnectionList, LinkState, Mac, Time, VipId};
 
-/// The settings of one VIP for a guard.
+/// The settings of one VIP, as the daemon sends them to the guard process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuardVip {
     /// The VIP's id.
@@ -22,72 +23,82 @@ pub struct GuardVip {
     pub is_owner: bool,
     /// The name of the interface that gets the addresses.
     pub interface: String,
-    /// `announce = "route"`: a routing daemon announces the addresses on the interface, which is
-    /// then the tunnel between the nodes.
+    /// The VIP has `announce = "route"`: a routing daemon announces the addresses that are on
+    /// `interface`, which is then the tunnel between the nodes.
     pub is_routed: bool,
-    /// All candidates serve clients: `active = "all"`.
+    /// All eligible nodes serve the VIP's clients, not only its holder: `active = "all"`.
     pub is_all_active: bool,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: BTreeSet<u16>,
-    /// The state that this guard takes over from the previous one. It removes all other addresses
-    /// at its start.
+    /// The VIP's state that this guard process takes over from the previous one. At its start, the
+    /// guard removes all addresses that this state doesn't cover.
     pub inherited: Inherited,
 }
 
 /// The state of a VIP that a new guard takes over from the previous one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inherited {
-    /// The hold, if this node has one.
+    /// The deadline and election term with which this node holds the VIP; `None` if it doesn't.
     pub hold: Option<InheritedHold>,
-    /// The kernel has the addresses without a hold.
+    /// The node doesn't hold the VIP, but keeps its addresses on the loopback interface for open
+    /// connections, hidden from ARP and ND.
     pub is_hidden: bool,
-    /// This node's place in the VIP's ring; see [`VipOrder::SetRing`].
+    /// This node's place in the VIP's ring, the chain of nodes that pass each other the packets of
+    /// their connections; see [`VipOrder::SetRing`].
     pub ring: Ring,
-    /// The peer of the spread check; see [`VipOrder::SetPeer`].
+    /// The MAC address of the node with which the guard tests whether passed-on packets of the VIP
+    /// arrive here; see [`VipOrder::SetPeer`].
     pub peer: Option<Mac>,
-    /// Until when the route to a hidden VIP is announced; see [`VipOrder::Route`].
+    /// Until when this node keeps the VIP's route announced without holding the VIP; see
+    /// [`VipOrder::Route`].
     pub routed_until: Option<Time>,
 }
 
-/// A hold that one guard takes over from another.
+/// The deadlines and the election term of a held VIP, which a new guard process takes over from the
+/// previous one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InheritedHold {
-    /// The deadline of the hold.
+    /// When the guard removes the VIP's addresses, unless the daemon renews its order.
     pub until: Time,
-    /// When the fence that the previous guard has opened closes. `until` can be later, because it
-    /// includes time for the new guard's start.
+    /// When the fence (the packet filter that silences a hung node) begins to drop the VIP's
+    /// packets, as the previous guard has left it. `until` can be later, because it includes time
+    /// for the new guard's start.
     pub fence_closes_at: Time,
-    /// The term of the election that the hold belongs to.
+    /// The election term in which this node holds the VIP.
     pub term: u32,
 }
 
-/// An order for one VIP.
+/// An order of the daemon to the guard process, for one VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum VipOrder {
-    /// Hold the VIP until this time. The guard answers `Held` or `Expired`.
+    /// Add the VIP's addresses, or keep them, until this time. The guard answers `Held` or
+    /// `Expired`.
     Hold {
         until: Time,
         term: u32,
-        /// The guard also keeps the fence open until the end of the renewed hold, because the
-        /// daemon can't send the beacon that normally does.
+        /// The guard itself keeps the fence (the packet filter that silences a hung node) open
+        /// until the new deadline. Normally the daemon's multicast advertisement does that, but the
+        /// daemon can't send one.
         opens_fence: bool,
     },
     /// Remove the addresses. The guard answers `Released`. With `drain`, open connections continue.
     Release { drain: bool },
-    /// Pass the packets of connections that this node doesn't have along this ring. There is no
-    /// answer.
+    /// Pass the VIP's packets to the next node of this ring (a chain of nodes) if this node doesn't
+    /// have their connection. The guard sends no answer.
     SetRing(Ring),
-    /// Run the spread check with the node that passes packets on to this one, or would do so after
-    /// a move. The guard reports `Reached` when it has a verdict.
+    /// Test whether the VIP's packets arrive here from the node with this MAC address, which passes
+    /// them on to this node or would do so after a move (the spread check). The guard reports
+    /// `Reached` when it has a result.
     SetPeer(Option<Mac>),
     /// Reset these connections of local programs. The guard answers `Connections`, which can take
     /// long.
     Reset(Reset),
-    /// Announce the route to a hidden VIP until this time, or not any more. There is no answer.
+    /// Keep the route announced for a VIP that this node serves without holding it: until this
+    /// time, or with `None` not any more. The guard sends no answer.
     Route { until: Option<Time> },
-    /// Announce the VIP again, if this node holds it. With `restart`, even a series that has just
-    /// begun starts again.
+    /// Send the series of gratuitous ARP or ND packets for the VIP again, if this node holds it.
+    /// With `restart`, even a series that has just begun starts again.
     Announce { restart: bool },
     /// Send an ARP or ND probe for each address. The guard answers `Probed`, after it has reported
     /// all replies so far. The answer repeats the time of the request.
@@ -139,7 +150,7 @@ impl std::ops::BitAnd for Reset {
     }
 }
 
-/// The recipients of a probe.
+/// The recipients of an ARP or ND probe for a VIP's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeTarget {
     /// The machine that gets the probe by unicast, if any.
@@ -156,7 +167,7 @@ impl ProbeTarget {
     };
 }
 
-/// A message from the guard.
+/// A message from the guard process to the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     /// The guard is ready. Addresses that an earlier process left behind are removed.
@@ -170,12 +181,14 @@ pub enum Report {
     },
     /// A report about one VIP.
     Vip(VipId, VipReport),
-    /// The state of the fence: at the start, and after each change.
+    /// Whether the fence (the packet filter that silences the VIPs of a hung node) is installed.
+    /// The guard reports this at its start, and after each change.
     Fence {
-        /// Why there is no fence; `None` while there is one.
+        /// Why the fence (the packet filter that silences a hung node) is not installed; `None`
+        /// while it is.
         missing: Option<String>,
     },
-    /// The guard has replaced the whole fence.
+    /// The guard has replaced all rules of the fence, the packet filter that silences a hung node.
     FenceInstalled,
     /// Interfaces or addresses of this machine have changed, VIPs excepted.
     NetworkChanged,
@@ -190,10 +203,11 @@ pub enum Report {
         /// The guard has removed the address.
         removed: bool,
     },
-    /// Whether the packets that this node passes on in the ring of a VIP can leave it.
+    /// Whether the host's firewall drops the packets of a VIP that this node passes on to another
+    /// node, because it doesn't have their connections.
     RingPackets {
-        /// The host's firewall drops the packets that this node passes on. False if they leave
-        /// again, or no ring is left.
+        /// The host's firewall drops the packets that this node passes on to other nodes. False if
+        /// they leave again, or the node no longer passes any on.
         are_dropped: bool,
     },
     /// Some of this node's open connections. The guard lists all of them in each
@@ -212,7 +226,7 @@ pub enum Report {
     Unconfined(String),
     /// A heartbeat: the guard works, but is busy or waits for the kernel.
     Waiting,
-    /// The kernel refused something.
+    /// The kernel has refused a request of the guard.
     Trouble {
         /// What failed, and why.
         text: String,
@@ -231,7 +245,8 @@ pub enum Part {
     SharedPorts,
     /// The rules that pass the packets of unknown connections to the next node.
     Ring,
-    /// The rules for `vip.active = "all"`, and for the check of the packets that nodes pass on.
+    /// The rules that spread clients over the nodes for `vip.active = "all"`, and those for the
+    /// test whether packets that nodes pass on arrive.
     Spreading,
     /// The tunnel for `vip.announce = "route"`.
     Tunnel,
@@ -239,26 +254,32 @@ pub enum Part {
     TunnelRules,
     /// The rules that keep the host's NAT away from the messages between the nodes.
     OwnPackets,
-    /// The rules for `service.forward = "kernel"`. The guard removes those that no forwarder keeps.
+    /// The rules for `service.forward = "kernel"`. The guard removes those that no forwarder
+    /// process maintains any more.
     Forwarding,
-    /// The rules that record clients at `vip.local_ports` while a path check fails.
+    /// The rules that record whether real clients arrive at `vip.local_ports` while other nodes'
+    /// test connections (path checks) to these ports fail.
     Clients,
-    /// The beacons that keep the fence open.
+    /// The beacons: a holder's multicast advertisements, which keep the packet filter for hung
+    /// nodes (the fence) from dropping its VIPs' packets.
     Beacons,
 }
 
-/// Which datagrams of the spread check come back from the peer.
+/// The result of the spread check, in which a node sends test datagrams that a peer's kernel sends
+/// back: which sizes return. It shows whether a VIP's packets can pass between the two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reached {
-    /// Also those that are as large as this node's MTU allows.
+    /// All test datagrams come back from the peer, also those that are as large as this node's MTU
+    /// allows.
     ByAll,
-    /// Only small ones. The value is this node's MTU in bytes.
+    /// Only the small test datagrams come back from the peer. The value is this node's MTU in
+    /// bytes.
     BySmall(u16),
-    /// None.
+    /// No test datagram comes back from the peer.
     ByNone,
 }
 
-/// A report about one VIP.
+/// A report of the guard process to the daemon, about one VIP.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VipReport {
     /// The state of the VIP's interface: at the start, and after each change.
@@ -270,30 +291,32 @@ pub enum VipReport {
         /// Whether this node has a route to the VIP's subnet, or would add one.
         knows_subnet: bool,
     },
-    /// The kernel has the addresses. The guard removes them at `until` unless the hold is renewed.
+    /// The kernel has the VIP's addresses. The guard removes them at `until`, unless the daemon
+    /// renews its order.
     Held {
-        /// The deadline.
+        /// When the guard removes the addresses, unless the daemon renews its order.
         until: Time,
-        /// The term of the order that this answers.
+        /// The election term in the daemon's order that this report answers.
         term: u32,
     },
     /// The addresses are removed, as ordered.
     Released,
-    /// The kernel has the hidden addresses, and may have lacked them before: they are new, or their
-    /// lease was not renewed in time.
+    /// The kernel has the addresses of a VIP that this node serves without holding it, on the
+    /// loopback interface. It may have lacked them before: they are new, or their lifetime was not
+    /// renewed in time.
     Hidden,
     /// The VIP should have drained, but the kernel does not allow it. Its open connections have
     /// ended.
     NotDraining,
-    /// The addresses are removed, because the hold was not renewed in time.
+    /// The VIP's addresses are removed, because the daemon did not renew its order in time.
     Expired,
     /// The kernel refused an address, and the state of the interface does not explain it.
     Refused,
     /// The addresses are removed, because another program removed one of them.
     Removed,
-    /// The probes are sent, and all replies so far are reported.
+    /// The ARP or ND probes for the VIP are sent, and all replies so far are reported.
     Probed {
-        /// The time in the order.
+        /// The time in the daemon's order to probe, which identifies that order.
         requested_at: Time,
         /// The MAC addresses of other machines that have just probed the VIP themselves.
         competitors: Vec<Mac>,
@@ -306,8 +329,8 @@ pub enum VipReport {
         /// machine really uses it, and the ARP or ND packet isn't just forged.
         by_ip: bool,
     },
-    /// Whether the VIP's interface reaches other machines: as soon as it is known, and after each
-    /// change.
+    /// Whether the VIP's interface reaches other machines by ARP or ND. The guard reports this as
+    /// soon as it is known, and after each change.
     Neighbour {
         /// A machine that answers and is no node of the cluster. `None` if there is none.
         address: Option<IpAddr>,
@@ -315,11 +338,13 @@ pub enum VipReport {
     /// Whether a gateway on the VIP's interface answers, for each IP version of the VIP that has
     /// one. `None` if it has none.
     Gateway(Option<bool>),
-    /// The verdict of the spread check: as soon as it is known, and after each change.
+    /// Whether the VIP's packets arrive here when the peer node passes them on (the spread check).
+    /// The guard reports this as soon as it is known, and after each change.
     Reached(Reached),
-    /// The guard has carried these resets out, and this many connections of local programs remain.
+    /// The guard has reset these kinds of the VIP's TCP connections, and this many connections of
+    /// local programs remain.
     Connections(Reset, u64),
-    /// The guard has announced the VIP.
+    /// The guard has announced the VIP by gratuitous ARP or ND.
     Announced {
         /// How many addresses could not be announced: first IPv4, then IPv6.
         failed: [u32; 2],

@@ -1,11 +1,13 @@
-//! Whether the interfaces of the VIPs still reach other machines.
+//! The reachability check: whether the interfaces of the VIPs still reach other machines.
 //!
-//! A switch port can be dead although the link is up. The guard therefore asks a machine on each
-//! network at each tick for its address, by ARP or ND. If no packet arrives, it asks all
-//! machines that it knows there in quick succession, and reports after about a second that it
-//! reaches none. The daemon compares this with the other nodes.
+//! A switch port can be dead although the link is up. The guard therefore sends an ARP or ND
+//! request to one machine on each network, twice a second. Each such request with the wait for its
+//! reply is an *attempt*. If no packet arrives, the guard asks all machines that it knows there in
+//! quick succession, and reports after about a second that it reaches none. The daemon compares
+//! this with the other nodes.
 //!
-//! It also asks the gateways on each interface once a second, and reports whether they answer.
+//! The guard also asks the gateways on each interface once a second, and reports whether they
+//! answer.
 //!
 //! The guard learns of machines from ARP packets, from the kernel's neighbour table and routes, and
 //! from other nodes. The cluster's nodes don't count: if two nodes don't reach each other, neither
@@ -21,33 +23,35 @@ use super::protocol::{GuardVip, Report, VipReport};
 use super::vip::GuardedVip;
 use crate::model::{Mac, Time, VipId};
 
-/// The length of a round of the reachability check while no machine has answered and the result is
-/// still open. Otherwise a round lasts from one tick of the guard to the next.
+/// How long one attempt to reach a neighbour by ARP or ND lasts while no machine has answered and
+/// the result is still open. Otherwise an attempt lasts until the guard's next periodic wake-up.
 const QUICK_ROUND: Duration = Duration::from_millis(50);
-/// After this many rounds without a packet, the guard reports that the interface reaches no
-/// machine. With 30 % packet loss, a single machine's answers are missing in so many rounds once in
-/// 800 cases.
+/// After this many attempts in a row without an ARP or ND packet from any neighbour, the guard
+/// reports that the interface reaches no machine. With 30 % packet loss, a single machine's answers
+/// are missing in so many attempts once in 800 cases.
 const SILENT_ROUNDS: u32 = 10;
-/// After this many silent rounds, the guard returns from `QUICK_ROUND` to its tick. The daemon has
-/// decided by then whether to give up its VIPs.
+/// After this many unanswered attempts to reach a neighbour, the guard slows down from
+/// `QUICK_ATTEMPT_TIME` to its normal interval. The daemon has decided by then whether to give up
+/// its VIPs.
 const QUICK_ROUNDS: u32 = 4 * SILENT_ROUNDS;
-/// The machine that the guard asks is replaced by another one after it has been silent for this
-/// many rounds.
+/// The neighbour to which the guard sends its regular ARP or ND requests is replaced by another one
+/// after it has been silent for this many attempts.
 const REPLACEMENT_ROUNDS: u32 = 2;
-/// How often the guard sends an ARP or ND request to a gateway, and how long a reply counts.
+/// How often the guard sends an ARP or ND request to a gateway.
 const GATEWAY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a gateway counts as reachable after its last ARP or ND packet.
 const GATEWAY_TIMEOUT: Duration = Duration::from_secs(6);
 /// How many machines the guard remembers for each interface.
 const MAX_KNOWN: usize = 16;
 
-/// What the kernel has about the network of an interface with a carrier.
+/// The VIPs, gateways and neighbours of one interface that has a carrier, as read from the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     /// The guard process's number for the interface.
     pub interface: InterfaceIndex,
     /// The VIPs on the interface.
     pub vips: Vec<VipIndex>,
-    /// The gateways of its routes. `None` until the routes have been read.
+    /// The gateways of the interface's routes. `None` until the routes have been read.
     pub gateways: Option<Vec<IpAddr>>,
     /// The entries of the kernel's neighbour table.
     pub neighbours: Vec<(IpAddr, Option<Mac>)>,
@@ -63,7 +67,8 @@ pub struct ReachabilityWatch {
     /// What was last reported to the daemon about the gateways of each VIP.
     reported_gateways: BTreeMap<VipId, Option<bool>>,
     round_began_at: Time,
-    /// When the current round ends. `None` if it lasts until the next tick.
+    /// When the current attempt to reach neighbours by ARP or ND ends. `None` if it lasts until the
+    /// guard's next periodic wake-up.
     pub(super) round_ends_at: Option<Time>,
 }
 
@@ -93,8 +98,8 @@ impl ReachabilityWatch {
         self.round_ends_at = Some(now);
     }
 
-    /// Adds a machine that another node reaches to those that the guard asks, and starts the next
-    /// round at once.
+    /// Adds a machine that another node reaches to those that get the guard's ARP or ND requests,
+    /// and starts the next attempt to reach them at once.
     pub(super) fn try_neighbour(&mut self, interface: InterfaceIndex, address: IpAddr, now: Time) {
         self.interfaces
             .entry(interface)
@@ -120,13 +125,16 @@ impl ReachabilityWatch {
         }
     }
 
-    /// Makes the end of the round due, as soon as the machines have had time to reply.
+    /// Schedules the end of the current attempt to reach neighbours by ARP or ND: now, or as soon
+    /// as they have had time to reply.
     pub(super) fn tick(&mut self, now: Time) {
         self.round_ends_at
             .get_or_insert(now.max(self.round_began_at + QUICK_ROUND));
     }
 
-    /// Ends a round. Returns the reports of what has changed, and the requests of the next round.
+    /// Ends one attempt to reach the neighbours and gateways of all interfaces by ARP or ND.
+    /// Returns the reports to the daemon about what has changed, and the requests of the next
+    /// attempt.
     pub(super) fn end_round(
         &mut self,
         networks: &[Network],
@@ -148,7 +156,7 @@ impl ReachabilityWatch {
             let gateways = network.gateways.iter().flatten().copied();
             let gateways = gateways.filter(|gateway| !is_vip(gateway));
             let mut requests = interface.gateways_to_ask(gateways.clone(), &addresses, now);
-            // Use quick rounds until a gateway has answered, because this node may preempt only
+            // Use quick attempts until a gateway has answered, because this node may preempt only
             // after that.
             is_any_unclear |=
                 network.gateways.is_none() || requests.iter().any(|(_, mac)| mac.is_none());
@@ -191,11 +199,13 @@ impl ReachabilityWatch {
 struct Reachability {
     /// The known machines. The one from which a packet arrived last comes first.
     known: Vec<Neighbour>,
-    /// The machine that the guard asks in each round, and reports.
+    /// The neighbour that gets the guard's regular ARP or ND requests, and that it reports to the
+    /// daemon as reachable.
     chosen: Option<IpAddr>,
     /// How many probes in a row the chosen neighbour has left unanswered.
     chosen_silent: u32,
-    /// How many rounds of ARP or ND probes in a row no machine on this network has answered.
+    /// In how many attempts in a row no machine on this network has answered the guard's ARP or ND
+    /// requests.
     silent: u32,
     /// The result that was last reported to the daemon.
     reported: Option<Answering>,
@@ -228,7 +238,8 @@ struct Neighbour {
     address: IpAddr,
     /// `None` if only the address is known.
     mac: Option<Mac>,
-    /// A packet has arrived from this machine in the current round.
+    /// An ARP or ND packet has arrived from this machine during the current attempt to reach
+    /// neighbours.
     heard: bool,
 }
 
@@ -247,7 +258,7 @@ impl Reachability {
     }
 
     /// Updates the list of gateways to those `present` in the routes, and returns the ones whose
-    /// next request is due. Only gateways of the IP versions of `vips` are kept.
+    /// next ARP or ND request is due. Only gateways of the IP versions of `vips` are kept.
     fn gateways_to_ask(
         &mut self,
         present: impl Iterator<Item = IpAddr>,
@@ -294,8 +305,8 @@ impl Reachability {
         answers.min()
     }
 
-    /// If the list of known machines is full, removes the one that has been silent longest, but
-    /// never the chosen one.
+    /// If the list of known neighbours is full, removes the one that has been silent longest, but
+    /// never the one that gets the guard's regular requests.
     fn make_room(&mut self) {
         if self.known.len() >= MAX_KNOWN {
             let oldest = self
@@ -306,7 +317,8 @@ impl Reachability {
         }
     }
 
-    /// Adds a machine that may be on the network.
+    /// Adds a machine that may be on the network to the known neighbours, unless it is known
+    /// already or the list is full.
     fn suggest(&mut self, address: IpAddr, mac: Option<Mac>) {
         if self.known.len() < MAX_KNOWN && self.known.iter().all(|known| known.address != address) {
             self.known.push(Neighbour {
@@ -323,7 +335,8 @@ impl Reachability {
         self.silent = self.silent.min(SILENT_ROUNDS);
     }
 
-    /// Removes machines that turned out to be nodes of the cluster.
+    /// Removes the neighbours with these MAC addresses, which have turned out to be nodes of the
+    /// cluster.
     fn remove(&mut self, macs: &BTreeSet<Mac>) {
         self.known
             .retain(|known| known.mac.is_none_or(|mac| !macs.contains(&mac)));
@@ -332,7 +345,8 @@ impl Reachability {
             .filter(|chosen| self.known.iter().any(|known| known.address == *chosen));
     }
 
-    /// Ends a round of the reachability check. Returns the result for the daemon if it has changed.
+    /// Ends one attempt to reach this interface's neighbours by ARP or ND. Returns the result for
+    /// the daemon if it has changed.
     fn end_round(&mut self) -> Option<Answering> {
         let heard = |address: Option<IpAddr>| {
             self.known
@@ -367,12 +381,12 @@ impl Reachability {
         (is_known && self.reported != Some(answering)).then(|| *self.reported.insert(answering))
     }
 
-    /// The machines to ask in the next round, with their MAC addresses if the packet should go to
-    /// them alone.
+    /// The neighbours that get an ARP or ND request in the next attempt, each with its MAC address
+    /// if the request should go by unicast.
     fn to_ask(&self) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         let is_silent = self.silent > 0;
         let chosen = self.chosen;
-        // Ask by broadcast in every second silent round, because a machine's MAC address may have
+        // Ask by broadcast in every second silent attempt, because a machine's MAC address may have
         // changed.
         let by_broadcast = self.silent % 2 == 1;
         self.known
@@ -384,7 +398,8 @@ impl Reachability {
             })
     }
 
-    /// Whether the guard does not know yet if any machine answers.
+    /// Whether the interface's known neighbours have fallen silent only recently, so that the guard
+    /// keeps sending them ARP or ND requests in quick succession.
     fn is_unclear(&self) -> bool {
         !self.known.is_empty() && (1..QUICK_ROUNDS).contains(&self.silent)
     }
@@ -398,9 +413,9 @@ mod tests {
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 50));
     const MAC: Mac = Mac([2, 0, 0, 0, 0, 1]);
 
-    /// Ends a number of rounds in which these machines answer if they are asked. Returns all
+    /// Ends a number of attempts in which these machines answer if they are asked. Returns all
     /// reports.
-    fn rounds(
+    fn run_attempts(
         interface: &mut Reachability,
         count: u32,
         answering: &[IpAddr],
@@ -420,15 +435,15 @@ mod tests {
     fn an_interface_reaches_a_machine_as_long_as_it_answers() {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
-        assert_eq!(rounds(&mut interface, 1, &[]), [Some(CLIENT)]);
-        assert_eq!(rounds(&mut interface, 100, &[CLIENT]), []);
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
+        assert_eq!(run_attempts(&mut interface, 100, &[CLIENT]), []);
         assert!(!interface.is_unclear());
-        assert_eq!(rounds(&mut interface, SILENT_ROUNDS - 1, &[]), []);
+        assert_eq!(run_attempts(&mut interface, SILENT_ROUNDS - 1, &[]), []);
         assert!(interface.is_unclear());
-        assert_eq!(rounds(&mut interface, 1, &[]), [None]);
-        assert_eq!(rounds(&mut interface, QUICK_ROUNDS, &[]), []);
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
+        assert_eq!(run_attempts(&mut interface, QUICK_ROUNDS, &[]), []);
         assert!(!interface.is_unclear(), "the rounds slow down");
-        assert_eq!(rounds(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
+        assert_eq!(run_attempts(&mut interface, 2, &[CLIENT]), [Some(CLIENT)]);
     }
 
     #[test]
@@ -437,23 +452,26 @@ mod tests {
         interface.record_packet(CLIENT, MAC);
         interface.suggest(GATEWAY, None);
         assert_eq!(
-            rounds(&mut interface, 10, &[CLIENT, GATEWAY]),
+            run_attempts(&mut interface, 10, &[CLIENT, GATEWAY]),
             [Some(CLIENT)]
         );
-        assert_eq!(rounds(&mut interface, 10, &[GATEWAY]), [Some(GATEWAY)]);
+        assert_eq!(
+            run_attempts(&mut interface, 10, &[GATEWAY]),
+            [Some(GATEWAY)]
+        );
     }
 
     #[test]
     fn a_machine_that_another_node_reaches_is_asked_at_once() {
         let mut interface = Reachability::default();
         assert_eq!(
-            rounds(&mut interface, QUICK_ROUNDS, &[GATEWAY]),
+            run_attempts(&mut interface, QUICK_ROUNDS, &[GATEWAY]),
             [None],
             "it knows no machine"
         );
         interface.try_neighbour(GATEWAY);
         assert!(interface.is_unclear());
-        assert_eq!(rounds(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
+        assert_eq!(run_attempts(&mut interface, 1, &[GATEWAY]), [Some(GATEWAY)]);
     }
 
     #[test]
@@ -469,9 +487,9 @@ mod tests {
     fn a_machine_that_turns_out_to_be_a_node_is_reported_no_longer() {
         let mut interface = Reachability::default();
         interface.record_packet(CLIENT, MAC);
-        assert_eq!(rounds(&mut interface, 1, &[]), [Some(CLIENT)]);
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [Some(CLIENT)]);
         interface.remove(&[MAC].into());
-        assert_eq!(rounds(&mut interface, 1, &[]), [None]);
+        assert_eq!(run_attempts(&mut interface, 1, &[]), [None]);
     }
 
     #[test]
@@ -483,7 +501,7 @@ mod tests {
         interface.try_neighbour(IpAddr::from([198, 51, 100, 1]));
         assert_eq!(interface.known.len(), MAX_KNOWN);
         assert_eq!(
-            rounds(&mut interface, 2, &[]).len(),
+            run_attempts(&mut interface, 2, &[]).len(),
             1,
             "it reaches the latest one"
         );

@@ -1,4 +1,5 @@
-//! What the guard needs to pass the packets of a VIP to other nodes.
+//! The data with which the guard process passes the packets of a VIP to other nodes: the ring of
+//! nodes that have connections, and each node's share of new ones.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,13 +19,14 @@ pub struct Ring {
     /// The number of nodes in the ring, and so of hops in a full circle: 2 to
     /// [`MAX_STEPS`](Self::MAX_STEPS).
     pub steps: u8,
-    /// The ring may be incomplete. So a packet of an unknown connection causes no reset: the node
-    /// that has the connection may not have seen it.
+    /// The chain of nodes that have connections of the VIP may lack a node. So a packet of an
+    /// unknown connection causes no TCP reset: the node that has the connection may not have seen
+    /// the packet.
     pub is_in_doubt: bool,
 }
 
 impl Ring {
-    /// The number of nodes in the largest cluster.
+    /// The most nodes in a ring, which is the size of the largest supported cluster.
     pub const MAX_STEPS: u8 = 64;
 }
 
@@ -34,9 +36,10 @@ pub struct Shares {
     /// With `active = "all"`: the nodes that get equal shares of the new connections, sorted. Empty
     /// if a router spreads the connections instead.
     pub nodes: Vec<Mac>,
-    /// The number of nodes in the ring, as in [`Ring::steps`].
+    /// The number of nodes in the chain that passes the VIP's packets on, as in [`Ring::steps`].
     pub steps: u8,
-    /// The hash leaves the client's port out: `spread_by = "source"`.
+    /// The hash that selects a node uses the client's address without its port:
+    /// `spread_by = "source"`.
     pub is_by_source: bool,
 }
 
@@ -59,7 +62,8 @@ impl Shares {
     }
 }
 
-/// A permutation of all buckets that depends only on the node's MAC address.
+/// The order in which a node picks hash buckets in Maglev hashing: a permutation of all buckets
+/// that depends only on the node's MAC address.
 fn walk(Mac(mac): Mac) -> impl Iterator<Item = usize> {
     let mix = |hash: u64, byte: &u8| {
         (hash ^ u64::from(*byte))

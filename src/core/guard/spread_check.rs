@@ -1,19 +1,24 @@
-//! Whether the packets that nodes pass on arrive: the verdicts on the spread check, and on the
-//! packets that this node passes on in a ring.
+//! The evaluation of two tests of the packets that nodes pass on to each other. The *spread check*
+//! sends datagrams that a peer returns, and shows whether a VIP's packets arrive from that peer.
+//! The other test shows whether the host's firewall lets out the packets that this node passes on.
 
 use std::time::Duration;
 
 use super::protocol::Reached;
 use crate::model::Mac;
 
-/// The spread check fails after this many ticks without a reply.
+/// The spread check, which tests whether packets that a peer passes on arrive here, fails after
+/// this many regular attempts in a row in which not all test datagrams came back.
 const MISSES: u32 = 4;
-/// A new peer gets this many rounds at once, because a node waits for the result before it serves.
-/// Their misses don't count: the peer may still be installing its rules.
+/// How many attempts in quick succession test whether packets from a new peer arrive here. They are
+/// quick because a node waits for the result before it serves clients. Their failures don't count:
+/// the peer may still be installing its rules.
 const QUICK_ROUNDS: u32 = 2;
+/// The time between the first, quick attempts to test whether packets from a new peer arrive here.
 pub(super) const QUICK_ROUND: Duration = Duration::from_millis(50);
 
-/// The spread check of one VIP.
+/// The state of one VIP's spread check: a test with datagrams that a peer node sends back, which
+/// shows whether the VIP's packets arrive here when that peer passes them on.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SpreadCheck {
     /// The node that passes packets on to this one, or would do so after a move.
@@ -31,12 +36,14 @@ impl SpreadCheck {
         }
     }
 
-    /// Whether the next round should come before the next tick.
+    /// Whether the next test datagrams should be sent before the regular interval has passed,
+    /// because the peer is new and there is no result yet.
     pub(super) fn is_urgent(&self) -> bool {
         self.peer.is_some() && self.reported.is_none() && self.rounds < QUICK_ROUNDS
     }
 
-    /// Records the result of a round. Returns the verdict if it has changed.
+    /// Records which test datagrams the peer has sent back in one attempt. Returns the check's
+    /// overall result if that has changed.
     pub(super) fn record(&mut self, reached: Reached) -> Option<Reached> {
         if reached == Reached::ByAll {
             self.misses = 0;
@@ -55,21 +62,24 @@ impl SpreadCheck {
 /// Whether the host's firewall lets out the packets of one IP version that this node passes on.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct RingPackets {
-    /// How many renewals have found that packets were passed on but none left the host, since one
-    /// last left or the ring ended.
+    /// How many periodic checks have found that this node passed packets on, but that none left the
+    /// host. The count restarts when a packet leaves, or the node stops passing packets on.
     pub(super) misses: u32,
-    /// The daemon has got a report that the packets are dropped, and none has left since.
+    /// The guard has reported to the daemon that the host's firewall drops the passed-on packets,
+    /// and none has left since.
     pub(super) is_reported: bool,
 }
 
 impl RingPackets {
-    /// A single miss can be a packet that was on its way during the renewal.
+    /// Whether the host's firewall drops the packets that this node passes on to other nodes. That
+    /// takes two checks in which none has left, because one can miss a packet that is still on its
+    /// way.
     pub(super) fn are_dropped(self) -> bool {
         self.misses > 1
     }
 
-    /// Records whether any packet has left since the last renewal. Returns whether the daemon needs
-    /// a report.
+    /// Records whether any packet that this node has passed on to another node has left the host
+    /// since the last check. Returns whether the daemon needs a report.
     pub(super) fn record(&mut self, have_left: bool) -> bool {
         if have_left {
             return std::mem::take(self).is_reported;

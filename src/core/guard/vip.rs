@@ -1,4 +1,5 @@
-//! One VIP of the guard: its hold with deadline and lease, and the schedule of its announcements.
+//! The guard's state of one VIP: until when this node holds it, until when the kernel keeps its
+//! addresses, and the schedule of its gratuitous ARP or ND announcements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,23 +19,24 @@ const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// some may be lost.
 const PING_VALIDITY: Duration = Duration::from_millis(500);
 
-/// How long the guard remembers that another machine has probed a VIP, which it is about to take.
+/// How long the guard remembers that another machine has sent an ARP or ND probe for a VIP. Such a
+/// machine is about to take the address.
 const COMPETITOR_MEMORY: Duration = Duration::from_millis(100);
-/// How many machines that probe a VIP the guard remembers. It keeps the lowest MAC addresses,
-/// because those go first (R17 of `PROTOCOL.md`).
+/// How many other machines that send ARP or ND probes for a VIP the guard remembers. It keeps the
+/// lowest MAC addresses, because the lowest one gets the VIP (R17 of `PROTOCOL.md`).
 const MAX_COMPETITORS: usize = 16;
 
-/// The fence blocks a VIP if this many checks in a row find it closed. One check is made with each
-/// lease renewal. A single closed fence is normal shortly before the end of a hold whose grants run
-/// out.
+/// A held VIP counts as blocked by the fence (the packet filter that silences a hung node) if this
+/// many checks in a row find the fence closed. One check is made with each renewal of the address
+/// lifetimes. A single closed fence is normal shortly before a holder's votes run out.
 const CLOSED_CHECKS: u32 = 2;
-/// If the fence blocks a held VIP `MAX_BLOCKS` times within `BLOCK_PERIOD`, it does more harm than
-/// good, and the guard suspends it.
+/// If the fence (the packet filter that silences a hung node) blocks a held VIP this many times
+/// within `BLOCK_PERIOD`, it does more harm than good, and the guard suspends it.
 const MAX_BLOCKS: usize = 2;
 const BLOCK_PERIOD: Duration = Duration::from_secs(30);
 
-/// When a VIP is announced, counted from the takeover. Later announcements replace lost ones, and
-/// correct neighbours that have received an old reply.
+/// When a VIP is announced by gratuitous ARP or ND, counted from the takeover. Later announcements
+/// replace lost ones, and correct neighbours that have received an old reply.
 const ANNOUNCEMENTS: [Duration; 5] = [
     Duration::ZERO,
     Duration::from_millis(10),
@@ -42,31 +44,38 @@ const ANNOUNCEMENTS: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(5),
 ];
-/// The time between announcements once the series of [`ANNOUNCEMENTS`] is over.
+/// The time between a held VIP's gratuitous ARP or ND announcements once the series of
+/// [`ANNOUNCEMENTS`] is over.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
-/// The shortest time between the starts of two series of announcements.
+/// The shortest time between the starts of two series of gratuitous ARP or ND announcements for a
+/// VIP.
 const SERIES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The guard's state of one configured VIP.
 #[derive(Debug, Clone)]
 pub struct GuardedVip {
-    /// The settings.
+    /// The VIP's settings, as the daemon has sent them.
     pub config: GuardVip,
-    /// `None` while this node does not hold the VIP.
+    /// The deadlines and the election term with which this node holds the VIP; `None` while it
+    /// doesn't.
     pub(super) hold: Option<Hold>,
-    /// The term of the last hold that has ended.
+    /// The election term in which this node last held the VIP, once that has ended. Late renewals
+    /// for this term are refused.
     pub(super) ended_term: Option<u32>,
-    /// This node has connections of the VIP without holding it: the kernel has the addresses on the
-    /// loopback interface.
+    /// The VIP is *hidden*: this node has connections of it without holding it. The kernel has the
+    /// addresses on the loopback interface, and doesn't answer ARP or ND for them.
     pub is_hidden: bool,
-    /// Until when the kernel surely keeps the hidden addresses. Zero before their first renewal.
+    /// Until when the kernel surely keeps the VIP's addresses on the loopback interface, while this
+    /// node serves connections without holding the VIP. Zero before the first renewal of their
+    /// lifetime.
     pub(super) hidden_until: Time,
-    /// When this node released the VIP or ended its draining, as long as packets for it can still
-    /// arrive.
+    /// When this node released the VIP or ended its draining. `None` again once no late packets for
+    /// the VIP are expected.
     pub(super) left_at: Option<Time>,
     /// Until when the kernel can keep addresses that it has refused to remove.
     pub(super) lingers_until: Option<Time>,
-    /// The ring that the daemon has last ordered.
+    /// This node's place in the chain of nodes that pass the VIP's packets on, as the daemon has
+    /// last ordered it.
     pub(super) ring: Ring,
     pub(super) spread_check: SpreadCheck,
     /// With `announce = "route"`: until when this node keeps the VIP's route announced without
@@ -76,9 +85,10 @@ pub struct GuardedVip {
     pinged_at: Option<Time>,
     /// When the last ICMP echo reply arrived.
     ping_answered_at: Option<Time>,
-    /// The other machines that have probed the VIP, and when each last did.
+    /// The other machines that have sent ARP or ND probes for the VIP, and when each last did.
     competitors: BTreeMap<Mac, Time>,
-    /// The recent times at which the fence blocked the VIP although its hold was renewed.
+    /// The recent times at which the fence (the packet filter for hung nodes) blocked the VIP,
+    /// although the daemon was running and renewing it.
     blocks: Vec<Time>,
     pub(super) is_fence_suspended: bool,
 }
@@ -111,7 +121,8 @@ impl GuardedVip {
         }
     }
 
-    /// Whether the VIP has a hold, even one whose deadline has passed.
+    /// Whether the guard has accepted an order to hold the VIP and has not ended it yet, even if
+    /// the order's deadline has passed.
     pub fn has_hold(&self) -> bool {
         self.hold.is_some()
     }
@@ -127,14 +138,17 @@ impl GuardedVip {
             || self.lingers_until.is_some() && self.hold.is_none() && !self.config.is_owner
     }
 
-    /// Whether the VIP drains, here or on other nodes, or has just left this node.
+    /// Whether the VIP needs the firewall rules that pass packets of unknown connections between
+    /// nodes. It does while it drains, here or on other nodes, and just after it has left this
+    /// node.
     pub fn needs_ring_rules(&self) -> bool {
         self.is_hidden || self.left_at.is_some() || self.ring().next.is_some()
     }
 
-    /// The part of an ordered `reset` that fits the present state. Without the addresses, each
-    /// connection from this node to the holder would look stranded. And an order to reset a
-    /// holder's programs is from before its hold.
+    /// The kinds of TCP connections in the daemon's order `reset` that may be reset in the VIP's
+    /// present state. Local clients of the VIP are reset only while this node has the addresses,
+    /// because otherwise their connections to the holder still work. Local servers' connections are
+    /// not reset while this node holds the VIP, because such an order is from before the takeover.
     pub fn applicable(&self, reset: Reset) -> Reset {
         reset
             & Reset {
@@ -144,8 +158,8 @@ impl GuardedVip {
             }
     }
 
-    /// This node's place in the VIP's ring. A node that neither holds nor drains the VIP is in no
-    /// ring.
+    /// This node's place in the VIP's ring, the chain of nodes that pass each other the packets of
+    /// their connections. A node that neither holds nor drains the VIP is in no ring.
     pub fn ring(&self) -> Ring {
         if self.hold.is_some() || self.is_hidden {
             self.ring
@@ -154,14 +168,15 @@ impl GuardedVip {
         }
     }
 
-    /// Whether the VIP's interface has the addresses without a hold, so that the route stays
-    /// announced.
+    /// Whether the VIP's interface keeps the addresses although this node doesn't hold the VIP, so
+    /// that a routing daemon keeps announcing the route (`announce = "route"`).
     pub fn is_routed_without_hold(&self) -> bool {
         self.is_hidden && self.routed_until.is_some()
     }
 
-    /// How long the fence stays open for the VIP without a beacon; `None` if the VIP needs no
-    /// fence.
+    /// How long the fence (the packet filter that silences a hung node) lets the VIP's packets
+    /// pass, unless a multicast advertisement extends that. `None` if this node doesn't hold the
+    /// VIP, which then needs no fence.
     pub fn fence_open_for(&self, now: Time) -> Option<Duration> {
         let hold = self.hold.as_ref()?;
         // The hold has expired, but the kernel still has the addresses. Another node may have them
@@ -180,15 +195,16 @@ impl GuardedVip {
         self.lingers_until.take_if(|until| now >= *until);
     }
 
-    /// Starts the series of announcements again if the VIP is held; see [`Announcements::repeat`].
+    /// Starts the series of gratuitous ARP or ND announcements again if this node holds the VIP;
+    /// see [`Announcements::restart_series`].
     pub(super) fn announce_again(&mut self, restart: bool, now: Time) {
         self.hold
             .iter_mut()
             .for_each(|hold| hold.announcements.repeat(restart, now));
     }
 
-    /// If an announcement is due, counts it as sent and returns whether it is the first one of the
-    /// hold. Otherwise returns `None`.
+    /// If a gratuitous ARP or ND announcement of the VIP is due, counts it as sent and returns
+    /// whether it is the first one since the takeover. Otherwise returns `None`.
     pub(super) fn take_announcement(&mut self, now: Time) -> Option<bool> {
         let hold = self
             .hold
@@ -223,7 +239,8 @@ impl GuardedVip {
         self.is_hidden || is_within(self.ping_answered_at, PING_VALIDITY, now)
     }
 
-    /// Records that another machine has probed the VIP.
+    /// Records that another machine has sent an ARP or ND probe for the VIP, and so may be about to
+    /// take it.
     pub(super) fn record_competitor(&mut self, mac: Mac, now: Time) {
         self.competitors.insert(mac, now);
         if self.competitors.len() > MAX_COMPETITORS {
@@ -231,7 +248,8 @@ impl GuardedVip {
         }
     }
 
-    /// Returns the machines that have just probed the VIP, and forgets them.
+    /// Returns the MAC addresses of the machines that have just sent ARP or ND probes for the VIP,
+    /// and clears the list.
     pub(super) fn take_competitors(&mut self, now: Time) -> Vec<Mac> {
         let all = std::mem::take(&mut self.competitors).into_iter();
         all.filter(|(_, at)| now.since(*at) < COMPETITOR_MEMORY)
@@ -239,14 +257,16 @@ impl GuardedVip {
             .collect()
     }
 
-    /// Whether the fence drops no packet of the VIP, because no beacons leave its interface. Only a
-    /// beacon opens a suspended fence, and the guard then resumes it.
+    /// Whether the fence (the packet filter that silences a hung node) is switched off for this
+    /// VIP. The guard suspends it if the multicast advertisements that keep it open don't leave the
+    /// interface, and resumes it when one does.
     pub fn is_fence_suspended(&self) -> bool {
         self.is_fence_suspended
     }
 
-    /// Records that the fence has blocked the VIP although its hold is renewed. Returns whether
-    /// that has happened too often.
+    /// Records that the fence (the packet filter for hung nodes) has blocked the VIP although the
+    /// daemon keeps renewing it. Returns whether that has happened so often that the fence should
+    /// be suspended.
     pub(super) fn is_blocked_too_often(&mut self, now: Time) -> bool {
         count_recent(&mut self.blocks, BLOCK_PERIOD, now) >= MAX_BLOCKS
     }
@@ -264,31 +284,35 @@ pub fn count_recent(times: &mut Vec<Time>, period: Duration, now: Time) -> usize
     times.len()
 }
 
-/// A hold, from the order to the removal of the addresses.
+/// This node's time-limited right to have a VIP's addresses, from the daemon's order until the
+/// guard removes them. The daemon has to keep renewing it.
 #[derive(Debug, Clone)]
 pub(super) struct Hold {
     /// The deadline: the guard removes the addresses then, unless the daemon renews the hold.
     until: Time,
-    /// The deadline that the daemon has ordered. It is later than `until` if the lease is too short
-    /// for it.
+    /// The deadline that the daemon has ordered for the VIP. It is later than `until` if the
+    /// addresses' lifetime in the kernel ends before it.
     ordered_until: Time,
-    /// When the fence closes: a little after the latest ordered end of the hold, as it would after
-    /// a beacon.
+    /// When the fence (the packet filter that silences a hung node) begins to drop the VIP's
+    /// packets: a little after the latest deadline that the daemon has ordered.
     fence_closes_at: Time,
-    /// The hold is inherited, and its fence may have closed while this guard started. Beacons can't
-    /// open a closed fence, so the guard has to.
+    /// The VIP was taken over from the previous guard, and its fence (the packet filter for hung
+    /// nodes) may have closed while this guard started. The daemon's multicast advertisements only
+    /// keep an open fence open, so the guard has to reopen it.
     pub(super) may_be_closed: bool,
-    /// The term of the election that the hold belongs to.
+    /// The election term in which this node holds the VIP.
     pub(super) term: u32,
     pub(super) announcements: Announcements,
     /// Until when the kernel surely keeps the addresses without another renewal.
     leased_until: Time,
-    /// How many checks in a row have found the fence closed.
+    /// How many checks in a row have found that the fence (the packet filter for hung nodes) drops
+    /// the VIP's packets.
     closed_checks: u32,
 }
 
 impl Hold {
-    /// A new hold. The kernel adds the addresses after `now`, and keeps them until `leased_until`.
+    /// Starts to hold a VIP until the ordered deadline. The kernel adds the addresses after `now`,
+    /// and keeps them until `leased_until`.
     pub(super) fn new(ordered_until: Time, term: u32, leased_until: Time, now: Time) -> Self {
         let until = ordered_until.min(leased_until);
         let announcements = Announcements::start(now);
@@ -305,8 +329,9 @@ impl Hold {
         }
     }
 
-    /// Continues a hold of the previous guard. The daemon may have hung since it started this
-    /// guard, so the fence closes no later than it would have before. Only a renewal extends it.
+    /// Continues to hold a VIP that the previous guard process held. The daemon may have hung since
+    /// it started this guard, so the fence (the packet filter for hung nodes) closes no later than
+    /// it would have before. Only a renewal by the daemon extends that time.
     fn inherit(inherited: InheritedHold, leased_until: Time, now: Time) -> Self {
         let hold = Self::new(inherited.until, inherited.term, leased_until, now);
         let fence_closes_at = hold.fence_closes_at.min(inherited.fence_closes_at);
@@ -317,8 +342,8 @@ impl Hold {
         }
     }
 
-    /// Starts the announcements after the kernel has added the addresses, and returns the report
-    /// for the daemon.
+    /// Starts the gratuitous ARP or ND announcements after the kernel has added the VIP's
+    /// addresses, and returns the report for the daemon.
     pub(super) fn confirm(&mut self, now: Time) -> VipReport {
         self.announcements = Announcements::start(now);
         self.report()
@@ -328,7 +353,8 @@ impl Hold {
         self.until
     }
 
-    /// Moves the deadline to `until`, but never back, and not beyond the end of the lease.
+    /// Moves the time at which the guard removes the VIP's addresses to `until`, but never back,
+    /// and not beyond the addresses' lifetime in the kernel.
     pub(super) fn renew(&mut self, until: Time, term: u32) {
         self.ordered_until = self.ordered_until.max(until);
         self.fence_closes_at = self.fence_closes_at.max(until + FENCE_MARGIN);
@@ -343,9 +369,9 @@ impl Hold {
         }
     }
 
-    /// Records that the kernel has renewed the addresses' lease. If the old lease had shortened the
-    /// hold, as happens after a process pause, the hold is extended and a report for the daemon is
-    /// returned.
+    /// Records that the kernel has renewed the lifetime of the VIP's addresses. The old lifetime
+    /// may have cut the daemon's deadline short, as happens after a process pause. Then the
+    /// deadline is extended, and a report for the daemon is returned.
     pub(super) fn lease_renewed(&mut self, leased_until: Time, now: Time) -> Option<VipReport> {
         self.leased_until = self.leased_until.max(leased_until);
         (now < self.until && self.until < self.ordered_until).then(|| {
@@ -354,8 +380,8 @@ impl Hold {
         })
     }
 
-    /// Records the result of a check of the fence. Returns whether enough checks in a row have
-    /// found it closed to count the VIP as blocked.
+    /// Records whether a check has found the VIP's fence (the packet filter for hung nodes) open.
+    /// Returns whether enough checks in a row have found it closed to count the VIP as blocked.
     pub(super) fn is_blocked(&mut self, fence_is_open: bool) -> bool {
         self.closed_checks = if fence_is_open {
             0
@@ -366,7 +392,7 @@ impl Hold {
     }
 }
 
-/// The schedule of a held VIP's announcements.
+/// The schedule of a held VIP's gratuitous ARP or ND announcements.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Announcements {
     series_started: Time,
@@ -377,7 +403,8 @@ pub(super) struct Announcements {
 }
 
 impl Announcements {
-    /// The schedule after a takeover.
+    /// The schedule of gratuitous ARP or ND announcements after a takeover at `now`. The first one
+    /// is due at once.
     pub(super) fn start(now: Time) -> Self {
         Self {
             series_started: now,
@@ -405,8 +432,8 @@ impl Announcements {
         self.next_at
     }
 
-    /// Schedules the next announcement after one was sent. True if that was the first since the
-    /// takeover.
+    /// Schedules the next gratuitous ARP or ND announcement after one was sent. Returns whether the
+    /// sent one was the first since the takeover.
     pub(super) fn sent(&mut self, now: Time) -> bool {
         self.sent_in_series += 1;
         self.next_at = match ANNOUNCEMENTS.get(self.sent_in_series) {

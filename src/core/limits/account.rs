@@ -1,4 +1,5 @@
-//! This node's share of one address of a backend, and how it changes.
+//! This node's share of the connection limit of one address of a backend, and how that share
+//! changes.
 
 use std::time::Duration;
 
@@ -7,35 +8,40 @@ use serde::{Deserialize, Serialize};
 use super::division::{Party, divide};
 use crate::model::{BackendLoad, BackendShare, LoadReport, MemberId, ServiceId, Time};
 
-/// A share grows only to a number that the node has advertised for this long. That is enough for
-/// two messages of 120 ms, and for the other node's next count between them.
+/// How long a node has to advertise a reservation before its share of a backend's connection limit
+/// may grow to that number. That is enough for two messages of 120 ms, and for the other node's
+/// next count of its clients between them.
 const NOTICE_TIME: Duration = Duration::from_millis(350);
-/// How long a node keeps its place while a limit that is too low leaves another node without any.
+/// How long a node keeps its share of a backend's connection limit while the limit is too low to
+/// give each node with waiting clients one connection. The nodes then take turns.
 const TURN_TIME: Duration = Duration::from_millis(500);
-/// How long the waiting clients of a node that has stopped serving go first at most. Clients at the
-/// node's own address could otherwise keep its queue from ending.
+/// The longest time for which the waiting clients of a node that has stopped getting new ones get a
+/// backend's free connections before those of other nodes. Without this bound, clients at the
+/// node's own address could keep its queue from ending.
 const PRECEDENCE_TIME: Duration = Duration::from_secs(30);
 
-/// Another node that counts for an address.
+/// Another node that shares the connection limit of a backend's address with this node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Peer {
     pub(super) id: MemberId,
     pub(super) serves: bool,
-    /// The default if the node advertises nothing about the address.
+    /// The connections and the reservation that the other node advertises for the backend's
+    /// address. All zero if it advertises nothing about it.
     pub(super) report: LoadReport,
 }
 
-/// The part that this node has in a service.
+/// Whether this node gets the new clients of a service, alone or together with other nodes. That
+/// decides how fast it may take a share of the backends' connection limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(super) enum Role {
     /// The node has just started, and other nodes may run that it hasn't received yet.
     #[default]
     Starting,
-    /// The node gets no new clients.
+    /// This node gets no new clients of the service.
     Standby,
-    /// The node and at least one other get new clients.
+    /// This node and at least one other node get new clients of the service.
     OneOfSeveral,
-    /// Only this node gets new clients.
+    /// Only this node gets new clients of the service.
     Alone,
 }
 
@@ -45,40 +51,49 @@ impl Role {
     }
 }
 
-/// The state of one address of a backend that has a limit, or whose service uses `leastconn`.
+/// This node's connections, and its share of the cluster-wide limit, at one address of a backend
+/// that has a connection limit or whose service uses `leastconn`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Account {
     pub(super) service: ServiceId,
-    /// The limit in this node's file, or that of the backend's agent.
+    /// The backend's connection limit according to this node: from its configuration file, or from
+    /// the backend's agent check.
     pub(super) own_limit: Option<u32>,
-    /// The lowest limit of all nodes that use the address.
+    /// The connection limit in force: the lowest one of all nodes that use the backend's address.
     pub(super) limit: Option<u32>,
-    /// This node's clients at the latest count.
+    /// This node's open connections and waiting clients at the backend's address, at the latest
+    /// count.
     pub(super) load: BackendLoad,
     pub(super) share: BackendShare,
-    /// The most connections that this node can have now. The proxy may have used each share that it
-    /// has had since the latest count.
+    /// The most connections that this node can have to the backend's address now. The proxy may
+    /// have filled each share of the limit that it has had since the latest count.
     ceiling: u32,
-    /// Since when this node has advertised at least each of these reservations. Both parts ascend.
+    /// The history of this node's advertised reservations. An entry `(since, n)` means that it has
+    /// reserved at least `n` connections ever since that time. Times and numbers both ascend.
     notices: Vec<(Time, u32)>,
     role: Role,
-    /// See [`LoadReport::turn`].
+    /// This node's position in the queue of nodes that take turns at a limit that is too low for
+    /// all of them, or 0 outside that queue; see [`LoadReport::turn`].
     turn: u32,
-    /// Since when this node has had a place in its present turn.
+    /// Since when this node has had a share of the limit in its present turn, while nodes with
+    /// waiting clients take turns at a limit that is too low for all of them.
     turn_began_at: Option<Time>,
-    /// Until when [`LoadReport::has_oldest_clients`] is true.
+    /// Until when this node's waiting clients go before those of other nodes, because it has just
+    /// stopped getting new clients. [`LoadReport::has_oldest_clients`] is true meanwhile.
     precedence_until: Option<Time>,
 }
 
 impl Account {
-    /// Records a count that the proxy has made while it had the present share.
+    /// Records this node's open connections and waiting clients at the backend's address. The proxy
+    /// has counted them while it had the present share of the limit.
     pub(super) fn record_load(&mut self, load: BackendLoad) {
         self.load = load;
         self.ceiling = load.open.max(self.share.places);
     }
 
-    /// Records that this node has advertised a reservation, or none with 0.
+    /// Records that this node has advertised that it reserves `reserved` connections of the
+    /// backend's limit, which can be 0.
     pub(super) fn record_notice(&mut self, reserved: u32, now: Time) {
         let kept = self.notices.partition_point(|(_, level)| *level < reserved);
         let since = self.notices.get(kept).map_or(now, |(since, _)| *since);
@@ -93,13 +108,15 @@ impl Account {
             .partition_point(|(since, _)| *since + NOTICE_TIME <= now)
     }
 
-    /// The highest number that this node has reserved during the whole last `NOTICE_TIME`.
+    /// The highest number of connections that this node has advertised as reserved during the whole
+    /// last `NOTICE_TIME`. The other nodes have had time to learn of that reservation.
     fn noticed(&self, now: Time) -> u32 {
         let due = &self.notices[..self.count_due_notices(now)];
         due.last().map_or(0, |(_, level)| *level)
     }
 
-    /// Calculates the share. Returns what this node has to advertise, if anything.
+    /// Calculates this node's share of the backend's connection limit from its own load and the
+    /// reports of its `peers`. Returns the report that this node has to advertise, if any.
     pub(super) fn update(
         &mut self,
         me: MemberId,
@@ -140,7 +157,8 @@ impl Account {
             Role::Alone => unreserved,
             Role::Standby | Role::OneOfSeveral => unreserved.min(self.noticed(now)),
         };
-        // The others can have too many connections after a partition, or after the limit was lowered.
+        // The others can have too many connections after a partition, or after the limit was
+        // lowered.
         let room = limit.saturating_sub(self.share.elsewhere);
         self.share.places = self.share.places.max(available).min(target).min(room);
         self.ceiling = self.ceiling.max(self.share.places);
@@ -157,13 +175,15 @@ impl Account {
         (is_active(&report) || is_asked).then_some(report)
     }
 
-    /// Gives up the share. The node has to reserve its room again before it gets another one.
+    /// Sets this node's share of the backend's connection limit to zero, so that other nodes can
+    /// use it. The node has to reserve connections again before it gets a new share.
     pub(super) fn give_up_share(&mut self) {
         self.share.places = 0;
         self.ceiling = self.load.open;
     }
 
-    /// The share that this node should have.
+    /// The number of connections that this node should get in a fair division of the backend's
+    /// `limit` among itself and its `peers`.
     fn target(&self, limit: u32, me: MemberId, peers: &[Peer]) -> u32 {
         let serves = self.role.serves();
         if self.role == Role::Starting || !serves && self.load.waiting == 0 {
@@ -189,8 +209,10 @@ impl Account {
         divide(limit, &parties)[own]
     }
 
-    /// Joins the queue of nodes when a client waits, and leaves it with the last client. A node
-    /// that has had its turn goes to the end if a node behind it has no place at all.
+    /// Updates this node's position in the queue of nodes that take turns at a low connection
+    /// limit. The node joins the queue when a client waits, and leaves it with its last client.
+    /// After its turn it goes to the end, if a node behind it has waiting clients and no share at
+    /// all.
     fn update_turn(&mut self, me: MemberId, peers: &[Peer], now: Time) {
         if self.share.places == 0 || self.turn == 0 {
             self.turn_began_at = None;
@@ -212,7 +234,8 @@ impl Account {
         }
     }
 
-    /// Whether the other nodes need a changed report at once, and not with the next advertisement.
+    /// Whether the change of this node's report about the backend, from `before` to `now`, has to
+    /// be advertised at once, and not with the next regular advertisement.
     pub(super) fn is_urgent(&self, before: Option<&LoadReport>, now: Option<&LoadReport>) -> bool {
         let reserved = |report: Option<&LoadReport>| report.map_or(0, |report| report.reserved);
         if before.is_none() {
@@ -227,12 +250,14 @@ impl Account {
     }
 }
 
-/// Whether the sender of a report needs the reservations of all other nodes.
+/// Whether the sender of a report about a backend needs the reservations of all other nodes: it has
+/// open or waiting clients there, or its share of the limit is about to change.
 fn is_active(report: &LoadReport) -> bool {
     report.load.demand() > 0 || report.is_changing
 }
 
-/// Orders the nodes: first those in the queue, by their turns, and then the others.
+/// The sort key of a node in the division of a connection limit. The nodes that queue for the limit
+/// come first, in the order of their `turn`. Those with `turn` 0 follow.
 fn position(turn: u32, node: MemberId) -> (bool, u32, MemberId) {
     (turn == 0, turn, node)
 }

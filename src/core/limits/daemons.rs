@@ -1,7 +1,9 @@
-//! The division of a node's shares between its running daemon and the old daemons of upgrades.
+//! The division of a node's shares of the backends' connection limits between its running daemon
+//! and the old daemons, which still serve their connections after an upgrade. A *place* is the
+//! permission to have one connection open.
 //!
-//! An old daemon gets no new clients. So it needs places only for those that already wait, and these
-//! have arrived before all clients of the running daemon.
+//! An old daemon gets no new clients. So it needs places only for those that already wait, and
+//! these have arrived before all clients of the running daemon.
 
 use std::collections::BTreeMap;
 
@@ -9,32 +11,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{BackendLoad, BackendLoads, BackendShare, BackendShares, EndpointId};
 
-/// The clients and places of an old daemon, for each address at which it has any.
+/// The clients and the connection allowance of an old daemon, which still serves its connections
+/// after an upgrade, for each address of a backend at which it has any.
 pub type OldLoads = BTreeMap<EndpointId, OldLoad>;
 
-/// The clients and places of an old daemon at one address of a backend.
+/// The clients and the connection allowance, at one address of a backend, of an old daemon that
+/// still serves its connections after an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OldLoad {
-    /// The old daemon's clients.
+    /// The open connections and the waiting clients that the old daemon of an upgrade has at the
+    /// backend's address.
     pub load: BackendLoad,
-    /// The old daemon's [`BackendShare::places`].
+    /// How many connections the old daemon of an upgrade may have open at the backend's address:
+    /// its [`BackendShare::places`].
     pub places: u32,
 }
 
 impl OldLoad {
-    /// The most connections that the old daemon can have until it gets more places.
+    /// The most connections that the old daemon of an upgrade can have at the backend until its
+    /// allowance (`places`) grows.
     fn ceiling(self) -> u32 {
         self.load.open.max(self.places)
     }
 
-    /// The waiting clients that have no place yet.
+    /// The number of the old daemon's waiting clients that its connection allowance (`places`)
+    /// doesn't cover yet.
     fn unplaced(self) -> u32 {
         self.load.demand().saturating_sub(self.ceiling())
     }
 }
 
-/// For an old daemon: gives up the places that its waiting clients don't need.
+/// Shrinks an old daemon's `shares` of the backends' connection limits to what its open and waiting
+/// clients need. A share without waiting clients is removed, because an old daemon gets no new
+/// clients after an upgrade.
 pub fn release_places(shares: &mut BackendShares, loads: &BackendLoads) {
     shares.retain(|endpoint, share| {
         let load = loads.get(endpoint).copied().unwrap_or_default();
@@ -43,7 +53,9 @@ pub fn release_places(shares: &mut BackendShares, loads: &BackendLoads) {
     });
 }
 
-/// For an old daemon: its report to the running one. It has counted `loads` while it had `shares`.
+/// Builds the report that the old daemon of an upgrade sends to the running one: its clients
+/// (`loads`) at each backend, and the `shares` of the connection limits that it had while it
+/// counted them.
 pub fn old_loads(shares: &BackendShares, loads: &BackendLoads) -> OldLoads {
     let mut report = OldLoads::new();
     for (endpoint, load) in loads {
@@ -55,7 +67,8 @@ pub fn old_loads(shares: &BackendShares, loads: &BackendLoads) -> OldLoads {
     report
 }
 
-/// The shares that an old daemon has according to its report.
+/// The shares of the backends' connection limits that the old daemon of an upgrade has, according
+/// to its report `old`.
 pub fn old_shares(old: &OldLoads) -> BackendShares {
     let share = |one: &OldLoad| BackendShare {
         places: one.places,
@@ -64,7 +77,8 @@ pub fn old_shares(old: &OldLoads) -> BackendShares {
     old.iter().map(|(id, one)| (*id, share(one))).collect()
 }
 
-/// The part of a node's shares that its `old` daemons leave to the running one.
+/// The shares of the backends' connection limits that are left for the running daemon: the shares
+/// of the whole `node`, minus what its `old` daemons from before upgrades still need.
 pub fn running_shares(node: &BackendShares, old: &[&mut OldLoads]) -> BackendShares {
     let mut shares = node.clone();
     for (endpoint, one) in old.iter().flat_map(|daemon| daemon.iter()) {
@@ -77,8 +91,9 @@ pub fn running_shares(node: &BackendShares, old: &[&mut OldLoads]) -> BackendSha
     shares
 }
 
-/// Gives the node's free places to the waiting clients of its `old` daemons, and returns the loads of
-/// the whole node. The running daemon has counted `running` after it got its [`running_shares`].
+/// Gives the unused part of the `node`'s shares of the connection limits to the waiting clients of
+/// its `old` daemons from before upgrades. Returns the loads of the whole node. The running daemon
+/// has counted its own loads, `running`, after it got its [`shares_of_running_daemon`].
 pub fn place_old_clients(
     node: &BackendShares,
     running: BackendLoads,

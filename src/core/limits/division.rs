@@ -1,22 +1,24 @@
-//! The fair division of one limit among the nodes.
+//! The fair division of one backend's connection limit among the nodes.
 
 use crate::model::BackendLoad;
 
-/// One node in a division.
+/// One node's demand in the division of a backend's connection limit among the nodes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Party {
     pub(super) load: BackendLoad,
-    /// The node gets new clients, and so a part of the room that no client needs.
+    /// The node gets new clients. So it also gets a part of the limit that no present client needs.
     pub(super) serves: bool,
     /// The node's waiting clients have arrived before those of the other nodes.
     pub(super) has_oldest_clients: bool,
 }
 
-/// The number of connections up to which each node should admit clients. Of nodes that are otherwise
+/// Divides a backend's connection `limit` among the nodes. Returns, in the order of `parties`, the
+/// number of connections up to which each node should admit clients. Of nodes that are otherwise
 /// equal, the earlier one gets more.
 ///
-/// The demands are met in a max-min fair way, as far as the open connections leave room. A node with
-/// more than its fair part gets less than it has open, so its next free places go to the others.
+/// The demands are met in a max-min fair way, as far as the open connections leave room. A node
+/// with more than its fair part gets less than it has open, so its next free places go to the
+/// others.
 pub(super) fn divide(limit: u32, parties: &[Party]) -> Vec<u32> {
     // One queue serves its oldest clients first. A former holder with a pool of connections would
     // otherwise be above its fair part, and its waiting clients would time out.
@@ -42,8 +44,9 @@ pub(super) fn divide(limit: u32, parties: &[Party]) -> Vec<u32> {
     (0..parties.len()).map(share).collect()
 }
 
-/// Water-filling: each number begins at the start of its range. The lowest ones rise towards the ends
-/// of their ranges, until the sum is `total`.
+/// Distributes `total` by water-filling, and returns one number for each `(start, end)` range. Each
+/// number begins at the start of its range. The lowest ones rise towards the ends of their ranges,
+/// until the sum is `total`.
 fn fill(total: u32, ranges: &[(u32, u32)]) -> Vec<u32> {
     let at_level = |level: u32| {
         let clamp = move |(start, end): &(u32, u32)| level.min(*end).max(*start);

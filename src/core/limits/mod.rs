@@ -1,27 +1,27 @@
-//! The limits of backends, which count for the whole cluster, and the connections of other nodes
-//! that `leastconn` counts.
+//! The connection limits of backends (`max_connections`), which count for the whole cluster, and
+//! the connections of other nodes that `leastconn` counts.
 //!
 //! Each node has a *share* of each limit: the number of connections up to which its proxy admits
 //! clients. It counts its open and waiting clients every 50 ms, and advertises them with a
 //! *reservation*, which is never below its share or its open connections. Gossip would be too slow:
-//! each of its rounds reaches only a few nodes.
+//! each gossip exchange reaches only a few nodes.
 //!
 //! 1. From these numbers all nodes calculate the same fair division (`division`).
 //! 2. A share that is too large shrinks at once. The reservation follows after the next count.
 //! 3. A share that is too small grows into room that no other node has reserved, and only after the
-//!    node has advertised its own reservation for 350 ms (`account`). So if two nodes reserve the same
-//!    room, each receives the other's reservation before it opens a connection.
+//!    node has advertised its own reservation for 350 ms (`account`). So if two nodes reserve the
+//!    same room, each receives the other's reservation before it opens a connection.
 //! 4. The only node that gets new clients takes unreserved room without that wait. So a new holder
 //!    serves at once.
 //!
 //! While no node has a client at an address and no share changes, the nodes keep their shares and
-//! advertise nothing. The first report makes all nodes with a share advertise theirs again. A node that
-//! never does, such as a witness or one of version 0.6, has reserved nothing.
+//! advertise nothing. The first report makes all nodes with a share advertise theirs again. A node
+//! that never does, such as a witness or one of version 0.6, has reserved nothing.
 //!
-//! The promise: while messages take less than 120 ms, the nodes that receive each other have no more
-//! connections than the limit. The exception are connections from the last 200 ms before a VIP
-//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that. A node that has
-//! lost a backend doesn't count for it.
+//! The promise: while messages take less than 120 ms, the nodes that receive each other have no
+//! more connections than the limit. The exception are connections from the last 200 ms before a VIP
+//! moves, which the new holder may not have learned of. `tests/sim/limits` checks that. A node that
+//! has lost a backend doesn't count for it.
 
 mod account;
 mod daemons;
@@ -47,58 +47,74 @@ use crate::node::{Context, NodeState};
 use crate::services::{Backend, Endpoint};
 use crate::vip::VipInstance;
 
-/// How often the proxy's clients are counted.
+/// How often the proxy's open connections and waiting clients at each backend are counted, for the
+/// cluster-wide limits.
 const COUNT_INTERVAL: Duration = Duration::from_millis(50);
-/// How often they are counted if no backend has a limit, and this node advertises no connections.
+/// How often the proxy's clients at each backend are counted while no backend has a connection
+/// limit, and this node advertises no connections.
 const SLOW_COUNT_INTERVAL: Duration = Duration::from_secs(1);
-/// A changed report waits this long for a regular advertisement. With the default interval, one comes.
+/// How long a changed report about this node's use of a backend's limit waits for a regular
+/// advertisement, before it causes an extra one. With the default interval, a regular one comes in
+/// time.
 const REPORT_INTERVAL: Duration = Duration::from_millis(120);
-/// The most addresses that the nodes exchange reports about. A report has some 12 bytes, and 31 at
-/// most. The limits of further addresses count for each node.
+/// The most addresses of backends whose connection counts the nodes exchange. A report about one
+/// has some 12 bytes, and 31 at most. At further addresses, each node applies the whole limit by
+/// itself.
 const MOST_SHARED: usize = 500;
 
 /// How much of a backend's limit the cluster uses, over all addresses of the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LimitUse {
-    /// The open connections of all nodes that count.
+    /// The open connections to the backend, summed over the nodes that share its limit.
     pub open: u64,
-    /// The limit in force: the lowest one of the nodes that use the backend.
+    /// The backend's connection limit in force. If the nodes that use the backend have different
+    /// limits, the lowest one applies.
     pub limit: u64,
 }
 
-/// This node's shares of all backends.
+/// This node's shares of the cluster-wide connection limits of all backends, and the state from
+/// which it calculates them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Limits {
     accounts: BTreeMap<EndpointId, Account>,
-    /// The addresses that mean the same server on all nodes, and that advertisements have room for.
+    /// The addresses of backends whose connection counts the nodes exchange: those that mean the
+    /// same server on all nodes, as far as advertisements have room for them.
     shared: BTreeSet<EndpointId>,
     has_limit: bool,
-    /// A service of the settings may need accounts. Stored, so that a health result reads no other backend.
+    /// A service has `leastconn` or may have a connection limit, so a change of its backends
+    /// requires a rebuild of `accounts`. The value is stored, so that a health result needs no pass
+    /// over all backends.
     follows_pools: bool,
-    /// When the accounts have to follow a change of the backends.
+    /// When `accounts`, the state for each limited address of a backend, has to be rebuilt because
+    /// the backends or the settings have changed.
     list_at: Option<Time>,
     listed_at: Time,
     nodes: BTreeMap<ServiceId, ServiceNodes>,
     pub(crate) shares: BackendShares,
-    /// What the next advertisement to all nodes will contain.
+    /// This node's connections and reservations at each backend, as the next advertisement to all
+    /// nodes will contain them.
     reports: LoadReports,
     advertised_at: Time,
     counted_at: Time,
-    /// A count has arrived since the last decision.
+    /// A new count of the proxy's clients at the backends has arrived since the last decision.
     has_count: bool,
-    /// The numbers of this node or of a member have changed since the shares were calculated.
+    /// The connection counts of this node or the reports of a member have changed since the shares
+    /// of the limits were calculated.
     has_other_loads: bool,
 }
 
-/// The nodes that count for the backends of one service.
+/// The nodes that share the connection limits of one service's backends, and this node's role among
+/// them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct ServiceNodes {
     role: Role,
-    /// The other nodes, each with whether it gets new clients.
+    /// The other nodes that may have connections to the service's backends, each with whether it
+    /// gets new clients.
     members: Vec<(MemberId, bool)>,
 }
 
-/// The accounts, as an upgrade passes them on.
+/// This node's share of the connection limit and its related state for each address of a backend,
+/// as an upgrade passes them to the new daemon.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct SavedLimits(Vec<(EndpointId, Account)>);
 
@@ -114,7 +130,8 @@ impl Limits {
         }
     }
 
-    /// The first decision creates the accounts.
+    /// Creates the state without any backend. The first call of `update` adds the backends that
+    /// have a connection limit or use `leastconn`.
     pub(crate) fn new() -> Self {
         Self {
             list_at: Some(Time::ZERO),
@@ -122,12 +139,14 @@ impl Limits {
         }
     }
 
-    /// Lets the next decision follow new settings.
+    /// Makes the next call of `update` rebuild the list of limited backends, because the settings
+    /// have changed.
     pub(crate) fn reload(&mut self) {
         self.list_at = Some(Time::ZERO);
     }
 
-    /// Records a count that the proxy has made while it had the present shares.
+    /// Records the open connections and waiting clients at each backend. The proxy has counted them
+    /// while it had the present shares of the limits.
     pub(crate) fn record_loads(&mut self, loads: &BackendLoads) {
         self.has_count = true;
         for (endpoint, account) in &mut self.accounts {
@@ -137,12 +156,14 @@ impl Limits {
         }
     }
 
-    /// Records that a member advertises other reports than before.
+    /// Records that a member advertises other connection counts or reservations than before, so
+    /// that the shares of the limits are calculated again.
     pub(crate) fn record_other_reports(&mut self) {
         self.has_other_loads = true;
     }
 
-    /// When [`update`](Self::update) is due.
+    /// When [`update`](Self::update) has to be called next: to count the proxy's clients, or to
+    /// follow a change of the backends.
     pub(crate) fn deadline(&self) -> Option<Time> {
         let count_at = self.counts_often().then(|| self.count_at());
         count_at.into_iter().chain(self.list_at).min()
@@ -160,8 +181,9 @@ impl Limits {
         }
     }
 
-    /// Updates the shares, and orders the next count. `has_other_nodes` is true if a member or a VIP
-    /// may have changed since the last call.
+    /// Updates this node's shares of the backends' connection limits, and orders the next count of
+    /// the proxy's clients if it is due. `has_other_nodes` is true if a member or a VIP may have
+    /// changed since the last call.
     pub(crate) fn update(
         &mut self,
         node: &NodeState,
@@ -185,8 +207,8 @@ impl Limits {
         let has_count = std::mem::take(&mut self.has_count);
         let has_role = |role| self.nodes.values().any(|nodes| nodes.role == role);
         let has_reports = !self.reports.is_empty() || !node.backend_loads.is_empty();
-        // The only serving node takes at once what another one has freed. With several serving nodes
-        // that would mean a calculation for each advertisement.
+        // The only serving node takes at once what another one has freed. With several serving
+        // nodes that would mean a calculation for each advertisement.
         let mut is_due = is_listed
             || has_count && (self.has_other_loads || has_reports)
             || self.has_other_loads && has_role(Role::Alone);
@@ -208,7 +230,8 @@ impl Limits {
         }
     }
 
-    /// Keeps an account for each address of a backend with a limit or with `leastconn`.
+    /// Rebuilds `accounts`, so that it has an entry for each address of a backend with a connection
+    /// limit or with `leastconn`. Existing entries keep their state.
     fn list_accounts(&mut self, node: &NodeState, now: Time) {
         self.listed_at = now;
         self.follows_pools = node.settings.services.iter().any(may_need_accounts);
@@ -289,8 +312,8 @@ impl Limits {
                 let mut report = account.update(me, nodes.role, &peers, now);
                 let backend = node.services.backend(endpoint.backend);
                 if backend.is_some_and(|(_, backend)| backend.is_lost()) {
-                    // The connections can't even be closed, and would keep their places from the nodes
-                    // that reach the backend until `timeout.server`.
+                    // The connections can't even be closed, and would keep their places from the
+                    // nodes that reach the backend until `timeout.server`.
                     account.give_up_share();
                     report = None;
                 }
@@ -312,8 +335,9 @@ impl Limits {
         }
     }
 
-    /// Puts the latest reports into this node's advertisements. Call this right before one goes to
-    /// all members.
+    /// Puts this node's latest connection counts and reservations into its advertisements, and
+    /// records since when each reservation is advertised. Call this right before an advertisement
+    /// goes to all members.
     pub(crate) fn publish(&mut self, node: &mut NodeState, now: Time) {
         self.advertised_at = now;
         if self.reports.is_empty() && node.backend_loads.is_empty() {
@@ -326,7 +350,8 @@ impl Limits {
         }
     }
 
-    /// `None` if no address of the backend has a limit.
+    /// How much of a backend's connection limit the cluster uses, summed over the backend's
+    /// addresses. `None` if no address of the backend has a limit.
     pub(crate) fn use_of(&self, backend: &Backend) -> Option<LimitUse> {
         let mut sum = None::<LimitUse>;
         for account in endpoints_of(backend).filter_map(|endpoint| self.accounts.get(&endpoint)) {
@@ -340,7 +365,8 @@ impl Limits {
     }
 }
 
-/// The nodes that have a part in one or several VIPs.
+/// The nodes that get the clients of one or several VIPs, and the former holders whose connections
+/// no longer count against the backends' limits.
 #[derive(Debug, Default)]
 struct VipNodes {
     /// The nodes that get new clients. This node can be one of them.
@@ -372,7 +398,9 @@ impl VipNodes {
 }
 
 impl ServiceNodes {
-    /// `of_vips` is `None` for a service without a VIP, whose clients can arrive at any node.
+    /// Determines which nodes share the connection limits of a service. `of_vips` has the nodes
+    /// that serve the service's VIPs. It is `None` for a service without a VIP, whose clients can
+    /// arrive at any node.
     fn new(of_vips: Option<&VipNodes>, context: &Context<'_>) -> Self {
         let serves = |id, is_leaving: bool| match of_vips {
             Some(nodes) => nodes.serving.contains(&id),
@@ -398,7 +426,8 @@ impl ServiceNodes {
     }
 }
 
-/// Whether a service uses `leastconn`, or one of its backends has a limit or can get one from its agent.
+/// Whether the nodes may have to count the connections of a service's backends: the service uses
+/// `leastconn`, or a backend has a connection limit or can get one from its agent check.
 fn may_need_accounts(service: &ServiceSettings) -> bool {
     let mut backends = service.backends.iter();
     service.balance == Balance::LeastConnections

@@ -6,29 +6,34 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The number of broadcasts over which loss is measured.
+/// The number of a member's latest advertisements over which packet loss is measured.
 const LONG_WINDOW: u32 = 128;
-/// Loss is also measured over this many latest broadcasts, because it can begin suddenly.
+/// Packet loss is also measured over only this many of a member's latest advertisements, because it
+/// can begin suddenly.
 const SHORT_WINDOW: u32 = 16;
-/// A gap of more than this many broadcasts is an outage, and is not counted as packet loss.
+/// A gap of more than this many advertisements in a member's sequence is an outage, and is not
+/// counted as packet loss.
 const OUTAGE: u64 = 16;
-/// The highest packet loss that is assumed, per mille. The number of probes grows with the loss, so
-/// this limits it.
+/// The highest packet loss that is assumed, per mille. The number of ARP or ND probes before a
+/// takeover grows with the loss, so this limits that number.
 pub(super) const MAX_LOSS: u32 = 500;
 
-/// Which of a member's latest broadcasts have arrived.
+/// A measurement of the packet loss from one member: which of the latest advertisements that it has
+/// sent to all nodes have arrived here.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Losses {
     latest: u64,
-    /// Bit n: the broadcast with number `latest - n` has arrived.
+    /// A bitmap in which bit n is set if the advertisement with sequence number `latest - n` has
+    /// arrived.
     arrived: u128,
     /// How many bits of `arrived` are valid.
     count: u32,
 }
 
 impl Losses {
-    /// Records the arrival of a broadcast, also late or repeated ones.
+    /// Records that the member's advertisement with this sequence number has arrived, even if it is
+    /// late or repeated.
     pub(super) fn record(&mut self, number: u64) {
         if number <= self.latest {
             let behind = self.latest - number;
@@ -54,12 +59,12 @@ impl Losses {
         }
     }
 
-    /// Whether there were enough broadcasts for a measurement.
+    /// Whether the member has sent enough advertisements to measure the packet loss from it.
     pub(super) fn is_measured(&self) -> bool {
         self.count >= SHORT_WINDOW
     }
 
-    /// The loss in one direction, per mille.
+    /// The packet loss from the member to this node, per mille.
     pub(super) fn per_mille(&self) -> u32 {
         if self.is_measured() && self.arrived.trailing_ones() >= self.count {
             // Nothing was lost. This is the usual case, so skip the divisions.
@@ -75,7 +80,7 @@ impl Losses {
         .max(self.lost(LONG_WINDOW) * 1000 / self.count.max(SHORT_WINDOW))
     }
 
-    /// How many of the latest broadcasts were lost.
+    /// How many of the member's `latest` most recent advertisements have not arrived.
     fn lost(&self, latest: u32) -> u32 {
         let count = self.count.min(latest);
         let mask = if count == LONG_WINDOW {

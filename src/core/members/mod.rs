@@ -13,8 +13,8 @@
 //! ```
 //!
 //! A member is dead after four intervals at the earliest. An election waits no longer than that for
-//! it, even with a long `hang_timeout`: only a [responsive](Member::is_responsive) member has a
-//! slot.
+//! a silent member, even with a long `hang_timeout`: only a [responsive](Member::is_responsive)
+//! member gets its turn to claim a VIP.
 //!
 //! With its next advertisement a member is `Alive` again. The guard resigns if the daemon is dead,
 //! hangs or can't reach the network.
@@ -40,18 +40,21 @@ use crate::model::{
     VipAdvertisement, VipId, VipState, Voters,
 };
 
-/// A member is suspect after this many half intervals of silence.
+/// A member's failure is suspected after it has been silent for this many halves of its
+/// advertisement interval.
 const SUSPECT_HALF_INTERVALS: u32 = 3;
 /// A member that has been silent for this many intervals is not responsive: elections no longer
 /// wait for it.
 pub(crate) const RESPONSIVE_INTERVALS: u32 = 4;
-/// A member that was silent for this many intervals is treated as returning: it may not know yet
-/// that it was replaced.
+/// A member that advertises again after this many intervals of silence is treated as returning: it
+/// may not have learned yet that another node has taken over its VIPs.
 const RETURNING_INTERVALS: u32 = 5;
-/// A node misses another one after this many intervals of silence. The distance to
-/// [`RESPONSIVE_INTERVALS`] lets all nodes agree about a node that has died.
+/// When two nodes compare which members they receive, a member counts as not received after this
+/// many advertisement intervals of silence. The distance to [`RESPONSIVE_INTERVALS`] keeps them
+/// from disagreeing about a member that has just died.
 const MISSED_INTERVALS: u32 = RESPONSIVE_INTERVALS + 2;
-/// A direction counts as blocked when this many advertisements in a row are missing.
+/// The network path from one node to another counts as blocked when this many advertisements in a
+/// row are missing.
 pub const BLOCKED_INTERVALS: u32 = 10;
 /// Packet loss is measured on the members seen within this time.
 const LOSS_WINDOW: Duration = Duration::from_secs(10);
@@ -67,7 +70,7 @@ const DEAD_EXPIRY: Duration = Duration::from_secs(600);
 pub struct Advertising<'a> {
     /// The member's id.
     pub id: MemberId,
-    /// The member.
+    /// This node's record of the member.
     pub member: &'a Member,
     /// The VIP's entry in the member's newest advertisement.
     pub vip: &'a VipAdvertisement,
@@ -99,16 +102,17 @@ struct VipSummary {
     highest_term: u32,
     /// The indices in `Members::list` of the members that advertise the VIP as active.
     active: Vec<usize>,
-    /// A member advertises that it is in the VIP's ring. A holder does so only with `active =
-    /// "all"`.
+    /// A member advertises that it is in the VIP's ring, the chain of nodes that have connections
+    /// of the VIP. A holder does so only with `active = "all"`.
     has_ring: bool,
     /// A member reaches a machine on the VIP's network.
     has_neighbour: bool,
-    /// A member's path checks through the VIP succeed.
+    /// A member's path checks (test connections to the VIP's service ports) succeed.
     has_working_path: bool,
-    /// A member's path checks through the VIP fail.
+    /// A member's path checks (test connections to the VIP's service ports) fail.
     has_failed_path: bool,
-    /// A member knows that such a check has passed at some time.
+    /// A member reports that a path check (a test connection to a service port of the VIP) has
+    /// passed at some time.
     has_answered: bool,
 }
 
@@ -126,32 +130,35 @@ impl VipSummary {
     }
 }
 
-/// One other node.
+/// Another node of the cluster: its newest advertisement, and when this node last received one.
 #[derive(Debug, Clone)]
 pub struct Member {
     address: IpAddr,
     incarnation: Incarnation,
     /// When the member's latest advertisement or a repetition of it last arrived.
     last_seen_at: Time,
-    /// When the member becomes suspect and unresponsive if it stays silent. Both follow from
-    /// `last_seen_at`, and are stored because every decision reads them for each member.
+    /// When the member's failure is suspected if it stays silent. Like `unresponsive_at`, this
+    /// follows from `last_seen_at`, and is stored because every decision reads it for each member.
     suspect_at: Time,
     unresponsive_at: Time,
-    /// The newest advertisement, and when it arrived.
+    /// The member's newest advertisement.
     advertisement: Advertisement,
     advertised_at: Time,
     /// When the member's last regular unicast advertisement arrived, or its daemon's first message.
     unicast_at: Time,
     losses: Losses,
-    /// The nodes that the member had recently received, by its newest advertisement, and that this
-    /// node didn't have as members then. The list can include this node itself.
+    /// The nodes that the member's newest advertisement lists as recently received, but that were
+    /// no members here when it arrived. The list can include this node itself.
     unseen_nodes: Vec<MemberId>,
-    /// When that advertisement arrived, one of the two nodes received a member that the other missed.
+    /// When the member's newest advertisement arrived, a third node was received by only one of the
+    /// two: by the member or by this node.
     disagrees: bool,
-    /// The highest term that the member has resigned from, by VIP. An advertisement that arrives
-    /// late may still show that hold, and has to be corrected.
+    /// For each VIP, the highest election term from which the member has resigned. An advertisement
+    /// that arrives late may still show the member as the holder in that term, and has to be
+    /// corrected.
     resigned: BTreeMap<VipId, u32>,
-    /// The member's guard has resigned in its name since the last advertisement.
+    /// Since the member's last advertisement, its guard process has resigned from VIPs on behalf of
+    /// the daemon. So that daemon is dead, hangs or can't reach the network.
     confirmed_dead: bool,
 }
 
@@ -210,7 +217,7 @@ impl Members {
                     .map_or(vip.mac, |before| before.mac);
             }
         }
-        // Sorted for the binary search in `Member::advertised`.
+        // Sorted for the binary search in `Member::advertised_vip_entry`.
         advertisement.vips.sort_unstable_by_key(|vip| vip.vip);
         let recent = advertisement
             .last_seen
@@ -220,7 +227,7 @@ impl Members {
             .map(|seen| seen.member)
             .filter(|id| self.get(*id).is_none())
             .collect();
-        // Sorted for the binary search in `Advertisement::age_of`.
+        // Sorted for the binary search in `Advertisement::time_since_receipt_from`.
         advertisement
             .last_seen
             .sort_unstable_by_key(|seen| seen.member);
@@ -262,7 +269,7 @@ impl Members {
     }
 
     /// The measurements of packet loss, for the new daemon of an upgrade. Without them it would
-    /// assume a high loss, and need more probes for a takeover than other nodes.
+    /// assume a high loss, and need more ARP or ND probes for a takeover than other nodes.
     pub(crate) fn save_losses(&self) -> BTreeMap<MemberId, Losses> {
         self.iter()
             .map(|(id, member)| (id, member.losses))
@@ -275,7 +282,8 @@ impl Members {
         }
     }
 
-    /// Rebuilds the summaries of all VIPs, after a member was added, changed or removed.
+    /// Rebuilds the cache of what all members together advertise about each VIP, after a member was
+    /// added, changed or removed.
     fn summarize_all(&mut self) {
         self.revision += 1;
         self.summaries.clear();
@@ -289,7 +297,8 @@ impl Members {
         }
     }
 
-    /// Rebuilds the summary of one VIP, after a member's entry for it has changed.
+    /// Rebuilds the cache of what all members together advertise about one VIP, after a member's
+    /// entry for it has changed.
     fn summarize(&mut self, vip: VipId) {
         self.revision += 1;
         let mut summary = VipSummary::default();
@@ -311,6 +320,7 @@ impl Members {
         let Some(advertised) = member.advertisement.vips.iter_mut().find(|v| v.vip == vip) else {
             return false;
         };
+        // The resignation is late: the member has moved on to a later term since.
         if advertised.term > term {
             return false;
         }
@@ -325,21 +335,24 @@ impl Members {
         true
     }
 
-    /// Whether a member may be in the ring of a VIP, apart from a holder.
+    /// Whether any member may be in the VIP's ring, the chain of nodes that have connections of the
+    /// VIP. A holder counts only with `active = "all"`.
     pub(crate) fn has_ring(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_ring)
     }
 
-    /// Whether a member has already resigned from this term of a VIP, or from a later one.
+    /// Whether a member has already announced that it has released a VIP in this election term, or
+    /// in a later one.
     pub fn has_resigned(&self, id: MemberId, vip: VipId, term: u32) -> bool {
         self.get(id)
             .and_then(|member| member.resigned.get(&vip))
             .is_some_and(|last| term <= *last)
     }
 
-    /// Whether a member's newest advertisement was sent after its hold with this term had ended.
+    /// Whether a member's newest advertisement shows that it no longer holds or claims the VIP in
+    /// this election term.
     pub(crate) fn has_advertised_end(&self, id: MemberId, vip: VipId, term: u32) -> bool {
         self.advertised(id, vip).is_some_and(|theirs| {
             let may_hold = theirs.state == VipState::Active || theirs.claims;
@@ -347,14 +360,16 @@ impl Members {
         })
     }
 
-    /// Frees the memory for a VIP that a reload has removed.
+    /// Removes the stored resignations of all members from a VIP that a reload has removed, to free
+    /// their memory.
     pub(crate) fn forget_resignations(&mut self, vip: VipId) {
         for (_, member) in &mut self.list {
             member.resigned.remove(&vip);
         }
     }
 
-    /// Stores that a member's guard has resigned in its name.
+    /// Marks a member as dead, because its guard process has resigned from VIPs on behalf of the
+    /// daemon.
     pub fn confirm_dead(&mut self, id: MemberId) {
         if let Some(member) = self.get_mut(id) {
             member.confirmed_dead = true;
@@ -362,8 +377,8 @@ impl Members {
         }
     }
 
-    /// Removes the advertisements that are too old, and those of nodes that the roster has lost.
-    /// Returns the ids of these members.
+    /// Removes the dead or departed members whose last advertisement is too old, or that no longer
+    /// belong to the cluster according to `roster`. Returns their ids.
     pub(crate) fn remove_expired(&mut self, roster: &Roster, now: Time) -> Vec<MemberId> {
         let is_expired = |(id, member): &mut (MemberId, Member)| match member.state(now) {
             MemberState::Alive | MemberState::Suspect => false,
@@ -422,7 +437,8 @@ impl Members {
             .filter(move |(_, member)| member.is_present(now))
     }
 
-    /// The [responsive](Member::is_responsive) members, in the order of their ids.
+    /// The [responsive](Member::is_responsive) members, in the order of their ids. These are
+    /// running, and have advertised within four of their intervals.
     pub(crate) fn responsive(&self, now: Time) -> impl Iterator<Item = (MemberId, &Member)> {
         self.iter()
             .filter(move |(_, member)| member.is_responsive(now))
@@ -493,7 +509,8 @@ impl Members {
         })
     }
 
-    /// A machine on the VIP's network that an alive holder or candidate reaches.
+    /// The address of a machine on the VIP's network that another node reaches by ARP or ND. Only
+    /// alive members that hold the VIP or are candidates for it count.
     pub(crate) fn neighbour(&self, vip: VipId, now: Time) -> Option<IpAddr> {
         self.summaries
             .get(&vip)
@@ -502,15 +519,17 @@ impl Members {
             .find_map(|other| other.vip.neighbour)
     }
 
-    /// Whether a member knows that a path check through the VIP has passed at some time.
+    /// Whether any member reports that a path check (a test connection to a service port of the
+    /// VIP) has passed at some time.
     pub(crate) fn has_answered(&self, vip: VipId) -> bool {
         self.summaries
             .get(&vip)
             .is_some_and(|summary| summary.has_answered)
     }
 
-    /// The combined result of the members' path checks through a VIP while `holder` has it: `Up` if
-    /// one member's checks succeed, else `Down` if one's fail.
+    /// The combined result of the members' path checks (test connections to the VIP's service
+    /// ports) while `holder` has the VIP. It is `Up` if any member's checks succeed, else `Down` if
+    /// any member's fail, else `Unknown`.
     pub(crate) fn path_verdict(&self, vip: VipId, holder: Holder, now: Time) -> Verdict {
         let has = |verdict| {
             self.advertising(vip).any(|other| {
@@ -525,9 +544,10 @@ impl Members {
         }
     }
 
-    /// Until when other members vouch for a holder of the VIP other than `me` (R5 of
-    /// `PROTOCOL.md`). Each member reports when it last received the holder, and the report counts
-    /// until the holder would be suspect for that member.
+    /// Until when the reports of other members show that the VIP has a running holder other than
+    /// `me`. Meanwhile this node must not claim the VIP (R5 of `PROTOCOL.md`). Each member reports
+    /// when it last received the holder, and that counts for 1.5 of the holder's advertisement
+    /// intervals.
     pub(crate) fn holder_reported_until(&self, vip: VipId, me: MemberId) -> Option<Time> {
         let ends = self.advertising(vip).filter_map(|other| {
             let member = other.member;
@@ -579,8 +599,9 @@ impl Members {
         })
     }
 
-    /// The members that advertise that they are starting, until they count as dead by their
-    /// silence. That includes members whose guards have resigned for them.
+    /// The members that advertise for this VIP that they are starting, until they have been silent
+    /// long enough to count as dead. That includes members whose guard process has resigned on
+    /// their behalf.
     pub(crate) fn starting(&self, vip: VipId, now: Time) -> impl Iterator<Item = Advertising<'_>> {
         self.advertising(vip).filter(move |other| {
             other.vip.starting
@@ -609,7 +630,8 @@ impl Members {
     }
 
     /// The alive members that exchange unicast advertisements with `member` in both directions, by
-    /// their latest reports. Votes need that path: beacons don't carry them.
+    /// their latest reports. Votes need that path, because multicast advertisements don't carry
+    /// them.
     pub(crate) fn connected_to(
         &self,
         id: MemberId,
@@ -627,9 +649,9 @@ impl Members {
         })
     }
 
-    /// The members that exchange unicast advertisements with this node, `me`: they are alive or
-    /// suspect, and had received it within `time` when they last advertised. Advertisements that
-    /// arrived before `since` don't count.
+    /// The alive or suspect members that exchange unicast advertisements with this node, `me`. Each
+    /// had received this node within `time` when it last advertised. Advertisements that arrived
+    /// before `since` don't count.
     pub(crate) fn receivers_of(
         &self,
         me: MemberId,
@@ -665,7 +687,8 @@ impl Members {
             .any(|id| *id != me && self.get(*id).is_none())
     }
 
-    /// Whether there are members, and none of them is responsive.
+    /// Whether this node has members, and each of them has been silent for four advertisement
+    /// intervals, is known to be dead, or is leaving.
     pub fn all_gone(&self, now: Time) -> bool {
         !self.list.is_empty() && self.values().all(|member| !member.is_responsive(now))
     }
@@ -685,7 +708,8 @@ impl Member {
         &self.advertisement.name
     }
 
-    /// The incarnation of the member's daemon.
+    /// The random number that the member's daemon has drawn at its start. A new number shows a
+    /// restart.
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
@@ -710,12 +734,14 @@ impl Member {
         &self.advertisement
     }
 
-    /// Whether this advertisement of a daemon, or a later one, has arrived already.
+    /// Whether the advertisement with this sequence number, or a later one, has arrived already
+    /// from the daemon process that `incarnation` identifies.
     pub(crate) fn has_advertised(&self, incarnation: Incarnation, sequence: u64) -> bool {
         self.incarnation == incarnation && sequence <= self.advertisement.sequence
     }
 
-    /// The voters in the member's configuration. Empty if it needs no majority.
+    /// The nodes that may vote according to the member's configuration. Empty unless it has
+    /// `quorum = "majority"`.
     pub fn voters(&self) -> &Voters {
         &self.advertisement.voters
     }
@@ -744,8 +770,9 @@ impl Member {
         !self.disagrees && self.unseen_nodes == [me]
     }
 
-    /// Whether this node receives the member and another node misses it, or the reverse. `their_age`
-    /// is the time since the other node received it; `None` if it never has.
+    /// Whether only one of two nodes, this one and another one, receives this member's
+    /// advertisements. `their_age` is the time since the other node received one; `None` if it
+    /// never has.
     fn is_received_by_one(&self, their_age: Option<Duration>, now: Time) -> bool {
         let interval = self.advertisement.interval;
         let own_age = now.since(self.last_seen_at);
@@ -754,13 +781,14 @@ impl Member {
             && own_age.max(their_age) >= interval * MISSED_INTERVALS
     }
 
-    /// Whether the member's beacons arrive here, while its unicast advertisements don't.
+    /// Whether the member's multicast advertisements arrive here, while its unicast ones don't.
     fn lacks_unicast(&self) -> bool {
         let gap = self.last_seen_at.since(self.unicast_at);
         gap > self.advertisement.interval * RESPONSIVE_INTERVALS
     }
 
-    /// Whether neither the member nor this node, `me`, receives only the beacons of the other one.
+    /// Whether unicast works in both directions between the member and this node, `me`: neither of
+    /// them receives only the other one's multicast advertisements.
     pub(crate) fn has_unicast_with(&self, me: MemberId) -> bool {
         !self.lacks_unicast() && !self.advertisement.lacks_unicast_from(me)
     }
@@ -777,23 +805,26 @@ impl Member {
             self.last_seen_at + self.advertisement.interval * RESPONSIVE_INTERVALS;
     }
 
-    /// Whether the member's guard has resigned in its name since its last advertisement.
+    /// Whether the member's daemon is known to have failed: since its last advertisement, its guard
+    /// process has resigned from VIPs on its behalf.
     pub(crate) fn is_confirmed_dead(&self) -> bool {
         self.confirmed_dead
     }
 
-    /// Whether the member's state is `Alive`.
+    /// Whether the member's state is `Alive`: it is running, and has advertised within one and a
+    /// half of its intervals.
     pub fn is_alive(&self, now: Time) -> bool {
         now < self.suspect_at && self.is_responsive(now)
     }
 
-    /// Whether the member's state is `Alive` or `Suspect`.
+    /// Whether the member's state is `Alive` or `Suspect`: it has not left, and doesn't count as
+    /// dead yet.
     pub fn is_present(&self, now: Time) -> bool {
         self.state(now) <= MemberState::Suspect
     }
 
-    /// Whether the member may have open connections: it is present, or it is leaving and still
-    /// advertises. A stopping node does that while its connections drain.
+    /// Whether the member may have open client connections: it is alive or suspect, or it is
+    /// leaving and still advertises. A stopping node does that while its connections drain.
     pub(crate) fn may_have_connections(&self, now: Time) -> bool {
         self.is_present(now) || self.advertisement.leaving && now < self.unresponsive_at
     }
@@ -868,7 +899,8 @@ fn without_ages(vip: &VipAdvertisement) -> VipAdvertisement {
     }
 }
 
-/// The silence after which a member with this advertisement interval is suspect.
+/// How long a member with this advertisement interval may be silent before its failure is
+/// suspected.
 pub fn suspect_after(interval: Duration) -> Duration {
     interval * SUSPECT_HALF_INTERVALS / 2
 }

@@ -1,5 +1,6 @@
-//! The roster: which nodes belong to the cluster. Recipients, status, spares, scrape targets, metrics
-//! and `reload --cluster` are all derived from it.
+//! The roster: the list of the nodes that belong to the cluster, whether they run or not. The
+//! recipients of advertisements, the status, spare nodes, scrape targets, metrics and
+//! `reload --cluster` are all derived from it.
 //!
 //! | a node that doesn't run | is expected until |
 //! |---|---|
@@ -22,16 +23,21 @@ use serde::{Deserialize, Serialize};
 use super::{Member, MemberState, Members};
 use crate::model::{MemberId, NamedNode, Settings, Time};
 
-/// How long the record of an absent node stays if the file doesn't name it.
+/// How long the record of a node that doesn't run is kept if the configuration file doesn't name
+/// that node.
 const RECORD_EXPIRY: Duration = Duration::from_secs(24 * 3600);
-/// The most records of absent nodes that the file doesn't name. The oldest tombstones go first.
+/// The most records that are kept of nodes that don't run and that the configuration file doesn't
+/// name. The oldest records of nodes that are no longer expected are dropped first.
 const MAX_UNNAMED: usize = 64;
-/// How long an address without a member gets advertisements after a sign of life.
+/// How long this node sends advertisements to an address at which it has no member, after a sign
+/// that a node runs there.
 const CONTACT_EXPIRY: Duration = Duration::from_secs(5);
-/// Twice the size of the largest cluster.
+/// The most addresses that are stored at which a node seems to run that is no member yet. It is
+/// twice the size of the largest cluster.
 const MAX_CONTACTS: usize = 128;
 
-/// The other nodes that the file names now, and those that were heard lately.
+/// The list of the other nodes that belong to the cluster, whether they run or not: those that the
+/// configuration file names, and those that have advertised lately.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Roster {
@@ -39,7 +45,8 @@ pub struct Roster {
     records: BTreeMap<MemberId, NodeRecord>,
     /// The addresses at which a node seems to run that is no member yet, each with its expiry.
     contacts: BTreeMap<IpAddr, Time>,
-    /// Other members' records that the next update merges.
+    /// The records of absent nodes that other members have sent, and that the next `update` merges
+    /// into `records`.
     #[serde(skip)]
     reported: Vec<(MemberId, NodeRecord)>,
     #[serde(skip)]
@@ -49,20 +56,23 @@ pub struct Roster {
     has_changed: bool,
 }
 
-/// One entry of `[cluster.nodes]` or `seeds`.
+/// A node that the configuration file names: one entry of `[cluster.nodes]` or `seeds`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Named {
-    /// The entry in the file.
+    /// The node's name or address, as written in the configuration file.
     pub node: NamedNode,
     /// The entry's address, or the latest DNS result for its host name.
     pub addresses: Vec<IpAddr>,
-    /// A reload has added the entry, and no node has been heard there since.
+    /// A reload has added this entry to the configuration, and no node has advertised from there
+    /// since.
     pub is_new: bool,
-    /// The entry matches neither this node nor a record.
+    /// No known node matches this entry of the configuration, neither this node nor one that has
+    /// advertised.
     is_missing: bool,
 }
 
-/// A node that this one or another member has heard.
+/// The record of a node whose advertisements this node or another member has received. It outlasts
+/// that node's stop or failure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// The node's name.
@@ -71,28 +81,31 @@ pub struct NodeRecord {
     pub address: IpAddr,
     /// The address of the node's admin server, if other machines can reach it.
     pub admin: Option<SocketAddr>,
-    /// The file names the node.
+    /// The configuration file names the node, in `[cluster.nodes]` or `seeds`.
     pub is_named: bool,
-    /// `None` while the node runs.
+    /// Since when and why the node doesn't run; `None` while it runs.
     pub absence: Option<Absence>,
     /// When the record of an absent node expires, on the clock of the node that stores it.
     expires_at: Time,
 }
 
-/// Since when and why a node doesn't run. Of two reports about one node, the greater one counts.
+/// Since when and why a node doesn't run. Of two reports about one node, the one that compares as
+/// greater counts, so a later absence replaces an earlier one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Absence {
     /// The time on the absent node's own wall clock in its last advertisement, in milliseconds since
     /// the epoch.
     pub since_unix_ms: u64,
-    /// An operator has removed the node, from the file or with `chinthe forget`.
+    /// An operator has removed the node from the cluster, by editing the configuration file or with
+    /// `chinthe forget`.
     pub is_forgotten: bool,
     /// The node has stopped cleanly.
     pub has_stopped: bool,
 }
 
 impl NodeRecord {
-    /// Whether the node should run.
+    /// Whether the node should be running: the configuration file names it, or it has neither
+    /// stopped cleanly nor been removed by an operator.
     pub fn is_expected(&self) -> bool {
         self.is_named || !(self.has_stopped() || self.is_forgotten())
     }
@@ -117,7 +130,8 @@ impl NodeRecord {
         }
     }
 
-    /// Whether the record has all that the member's advertisements show.
+    /// Whether this record is up to date with the member's present state (running, dead or stopped)
+    /// and address.
     fn is_current(&self, member: &Member, now: Time) -> bool {
         match member.state(now) {
             MemberState::Alive | MemberState::Suspect => {
@@ -130,7 +144,8 @@ impl NodeRecord {
 }
 
 impl Named {
-    /// The name also counts, because DNS can fail, and a node can move to another address.
+    /// Whether this entry of the configuration means the node with this name and address. A
+    /// matching name is enough, because DNS can fail, and a node can move to another address.
     fn matches(&self, name: &str, address: IpAddr) -> bool {
         let has_name = match &self.node {
             NamedNode::Listed { name: listed, .. } => listed == name,
@@ -144,15 +159,17 @@ impl Named {
         matches!(self.node, NamedNode::Listed { .. })
     }
 
-    /// A host name with a loopback address means this node, as in Debian's `/etc/hosts`.
+    /// Whether this entry is a seed's host name, and `address`, to which it resolves, is a loopback
+    /// address. Such a name means this node, as in Debian's `/etc/hosts`.
     fn means_this_node(&self, address: IpAddr) -> bool {
         matches!(self.node, NamedNode::SeedName(_)) && address.is_loopback()
     }
 }
 
-/// Inputs and their consequences.
+/// The methods that change the list of the cluster's nodes.
 impl Roster {
-    /// The roster of a node that has just started.
+    /// The list of the cluster's nodes at this node's start: only those that the configuration
+    /// names.
     pub(crate) fn new(settings: &Settings, now: Time) -> Self {
         let mut roster = Self::default();
         roster.reload(settings);
@@ -163,7 +180,8 @@ impl Roster {
         roster
     }
 
-    /// Replaces the entries of the file. An absent node that the file drops or replaces leaves at once.
+    /// Replaces the nodes that the configuration file names. A node that doesn't run leaves the
+    /// cluster at once if the new file drops or replaces it.
     pub(crate) fn reload(&mut self, settings: &Settings) {
         let before = std::mem::take(&mut self.named);
         let is_kept = |old: &&Named| {
@@ -203,7 +221,8 @@ impl Roster {
         }
     }
 
-    /// Records a sign of life from an address that has no member.
+    /// Records a sign that a node runs at an address that has no member, such as a query from
+    /// there. The address then gets advertisements for `CONTACT_EXPIRY`.
     pub(crate) fn record_contact(&mut self, address: IpAddr, now: Time) {
         if self.contacts.len() < MAX_CONTACTS || self.contacts.contains_key(&address) {
             self.contacts.insert(address, now + CONTACT_EXPIRY);
@@ -236,7 +255,8 @@ impl Roster {
         }
     }
 
-    /// Removes an absent node that the file doesn't name.
+    /// Removes a node that doesn't run from the cluster, for `chinthe forget`. Does nothing if the
+    /// configuration file names the node.
     pub(crate) fn forget(&mut self, id: MemberId) {
         if let Some(record) = self.records.get_mut(&id)
             && !record.is_named
@@ -246,12 +266,14 @@ impl Roster {
         }
     }
 
-    /// Makes the next update derive everything again.
+    /// Makes the next `update` recalculate the list of nodes and the recipients of advertisements.
     pub(crate) fn mark_changed(&mut self) {
         self.has_changed = true;
     }
 
-    /// Applies the rules of this module. Returns whether the roster has changed.
+    /// Brings the list of the cluster's nodes up to date with the members' states, the
+    /// configuration, other nodes' reports and the expiry times. Returns whether the list has
+    /// changed.
     pub(crate) fn update(&mut self, members: &Members, settings: &Settings, now: Time) -> bool {
         self.record_members(members, now);
         let is_expired = |record: &NodeRecord| {
@@ -300,8 +322,9 @@ impl Roster {
         }
     }
 
-    /// Marks the records that the file names. An absent node also leaves if a seed's host name loses its
-    /// address.
+    /// Sets `is_named` in the records of the nodes that the configuration file names. A node that
+    /// doesn't run leaves the cluster when it is no longer named, also if a seed's host name has
+    /// lost its address.
     fn apply_file(&mut self) {
         for record in self.records.values_mut() {
             let mut entries = self.named.iter();
@@ -399,38 +422,41 @@ impl Roster {
     }
 }
 
-/// What is derived from the roster. This node itself is in none of the results.
+/// The queries of the list of the cluster's nodes. This node itself is in none of the results.
 impl Roster {
     /// The addresses that get this node's advertisements and gossip.
     pub fn recipients(&self) -> &BTreeSet<IpAddr> {
         &self.recipients
     }
 
-    /// The nodes that were heard and are not forgotten. Those that the file doesn't name are among
-    /// them for a day after a clean stop, so that a drain outlasts a reboot.
+    /// The other nodes that have advertised, and that no operator has removed. A node that the
+    /// configuration file doesn't name stays among them for a day after a clean stop, so that its
+    /// drain outlasts a reboot.
     pub fn nodes(&self) -> impl Iterator<Item = (MemberId, &NodeRecord)> {
         let records = self.records.iter().map(|(id, record)| (*id, record));
         records.filter(|(_, record)| !record.is_forgotten())
     }
 
-    /// The one of the [`nodes`](Self::nodes) with this id.
+    /// The record of the node with this id, if it is one of [`nodes`](Self::nodes): it has
+    /// advertised, and no operator has removed it.
     pub fn get(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records
             .get(&id)
             .filter(|record| !record.is_forgotten())
     }
 
-    /// The nodes that were heard, and should run.
+    /// The other nodes that have advertised at some time, and that should be running now.
     pub fn expected(&self) -> impl Iterator<Item = &NodeRecord> {
         self.records.values().filter(|record| record.is_expected())
     }
 
-    /// The entries of the file at which no node was heard.
+    /// The entries of `[cluster.nodes]` and `seeds` from which no node is known to have advertised.
     pub fn missing(&self) -> impl Iterator<Item = &Named> {
         self.named.iter().filter(|named| named.is_missing)
     }
 
-    /// The names that an operator's command can refer to. A name can occur twice.
+    /// The names of the other nodes that an operator's command can refer to. A name can occur
+    /// twice.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let listed = self.named.iter().filter_map(|named| match &named.node {
             NamedNode::Listed { name, .. } => Some(name.as_str()),
@@ -439,26 +465,29 @@ impl Roster {
         listed.chain(self.nodes().map(|(_, record)| record.name.as_str()))
     }
 
-    /// The entries of the file, those of `[cluster.nodes]` first.
+    /// The nodes that the configuration file names: the entries of `[cluster.nodes]`, and then
+    /// those of `seeds`.
     pub fn entries(&self) -> &[Named] {
         &self.named
     }
 
-    /// The entries of the file that name a node.
+    /// The entries of `[cluster.nodes]` and `seeds` that match the name or address of the node in
+    /// `record`.
     pub fn entries_of(&self, record: &NodeRecord) -> impl Iterator<Item = &Named> {
         self.named
             .iter()
             .filter(|named| named.matches(&record.name, record.address))
     }
 
-    /// The records for gossip: those of all absent nodes, with the tombstones.
+    /// The records of all nodes that don't run, to be sent by gossip. They include the tombstones:
+    /// the records of nodes that are no longer expected.
     pub fn absent(&self) -> impl Iterator<Item = &NodeRecord> {
         self.records
             .values()
             .filter(|record| record.absence.is_some())
     }
 
-    /// The record with this id, also if it is a tombstone.
+    /// The record of the node with this id, even if an operator has removed that node.
     pub(super) fn record(&self, id: MemberId) -> Option<&NodeRecord> {
         self.records.get(&id)
     }

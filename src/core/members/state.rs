@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use strum::{IntoStaticStr, VariantArray};
 
-/// The state of a member.
+/// Whether another node runs, judged by the time since its last advertisement.
 #[derive(
     Debug,
     Clone,
@@ -24,15 +24,15 @@ pub enum MemberState {
     Alive,
     /// The member has been silent for more than one and a half of its intervals.
     Suspect,
-    /// The member has been silent for its `hang_timeout` and for four of its intervals, or its
-    /// guard has resigned in its name.
+    /// The member has been silent for its `hang_timeout` and for four of its advertisement
+    /// intervals, or its guard process has resigned from VIPs on behalf of the failed daemon.
     Dead,
     /// The member has announced that it is leaving.
     Left,
 }
 
 impl MemberState {
-    /// The name in status and metrics.
+    /// The state's name in status and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()
     }

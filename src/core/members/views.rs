@@ -1,39 +1,39 @@
-//! What the members' health checks show of one backend.
+//! The results of the members' health checks of one backend.
 
 use std::collections::BTreeMap;
 
 use crate::model::{MemberId, Verdict};
 
-/// The verdicts of all members on one backend.
+/// The health of one backend (up, down or unknown), as each member's own checks have found it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Views {
     verdicts: BTreeMap<MemberId, Verdict>,
 }
 
 impl Views {
-    /// Stores a member's verdict.
+    /// Stores the result of a member's health checks of the backend.
     pub fn record(&mut self, member: MemberId, verdict: Verdict) {
         self.verdicts.insert(member, verdict);
     }
 
-    /// Removes a member's verdict.
+    /// Removes the result of a member's health checks of the backend.
     pub fn remove(&mut self, member: MemberId) {
         self.verdicts.remove(&member);
     }
 
-    /// A member's verdict; `Unknown` if there is none.
+    /// The result of a member's health checks of the backend; `Unknown` if there is none.
     pub fn get(&self, member: MemberId) -> Verdict {
         self.verdicts.get(&member).copied().unwrap_or_default()
     }
 
-    /// All members with a verdict, and their verdicts.
+    /// All members that have reported the backend's health, each with its result.
     pub fn iter(&self) -> impl Iterator<Item = (MemberId, Verdict)> {
         self.verdicts
             .iter()
             .map(|(member, verdict)| (*member, *verdict))
     }
 
-    /// A copy with only the verdicts of the members for which `keep` returns true.
+    /// A copy with only the health check results of the members for which `keep` returns true.
     #[must_use]
     pub fn filter_members(&self, keep: impl Fn(MemberId) -> bool) -> Self {
         Self {
@@ -41,7 +41,7 @@ impl Views {
         }
     }
 
-    /// How many members have this verdict.
+    /// How many members have this result of their health checks of the backend.
     pub fn count(&self, verdict: Verdict) -> usize {
         self.verdicts.values().filter(|v| **v == verdict).count()
     }

@@ -45,10 +45,10 @@ impl Balance {
         }
     }
 
-    /// Whether a client stays with its backend after a failed connection, until the health check
-    /// has marked that backend as down. Such a method has no fallback backends. Its UDP sessions
-    /// also stay at an *ejected* address, which is one to which a client's connection has just
-    /// failed.
+    /// Whether this balancing method keeps sending clients to a backend after a connection to it
+    /// has failed, until the health check marks that backend as down. Such a method has no fallback
+    /// backends. Its UDP sessions also stay at an *ejected* address, which is one to which a
+    /// client's connection has just failed.
     pub const fn waits_for_verdict(self) -> bool {
         match self {
             Self::First => true,
@@ -62,7 +62,8 @@ impl Balance {
     }
 }
 
-/// `service.send_proxy`: the version of the PROXY protocol
+/// The version of the PROXY protocol header that the proxy sends to a backend:
+/// `service.send_proxy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ProxyHeader {
     /// Version 1, a line of text.

@@ -46,7 +46,7 @@ pub enum CheckFailure {
     /// The command of an `exec` check has failed.
     #[strum(to_string = "{0}")]
     Command(CommandFailure),
-    /// The backend's agent reports it as down.
+    /// The backend's agent (HAProxy's `agent-check`) reports the backend as down, with this text.
     #[strum(to_string = "its agent says: {0}")]
     Agent(String),
     /// Any other error.
@@ -63,7 +63,8 @@ impl CheckFailure {
         }
     }
 
-    /// Whether the backend runs, and has replied with something else than the check expects.
+    /// Whether the health check got a reply, but not the expected one: a wrong HTTP status, a wrong
+    /// text, or a failed command other than by a timeout.
     pub fn is_reply(&self) -> bool {
         matches!(
             self.kind(),
@@ -91,7 +92,8 @@ pub enum CommandFailure {
     /// healthy.
     #[strum(to_string = "resources")]
     Resources,
-    /// Other users can change this part of the command's path, so the daemon does not run it.
+    /// Other users can write to this file or directory in the command's path, so the daemon does
+    /// not run the command.
     #[strum(to_string = "others can write `{0}`: `chmod go-w` on it allows the command")]
     Writable(String),
     /// The `[[check]]` connects to a server, and that health check has failed for this reason.
@@ -103,7 +105,7 @@ pub enum CommandFailure {
     /// The checked interface is not usable.
     #[strum(to_string = "the interface `{0}` is missing, is down, or has no carrier")]
     LinkDown(String),
-    /// The checked file has a number other than 0.
+    /// The file that the `[[check]]` reads contains this number, and only 0 means success.
     #[strum(to_string = "the file has the number {0}")]
     Number(i16),
     /// The checked file can't be read.

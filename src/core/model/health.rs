@@ -1,4 +1,4 @@
-//! The results of health checks, of name lookups and of agents.
+//! The results of health checks, of DNS lookups and of agent checks.
 
 use std::net::SocketAddr;
 
@@ -39,7 +39,7 @@ impl Verdict {
         (self != Self::Unknown).then_some(self == Self::Up)
     }
 
-    /// The name in status, logs and metrics.
+    /// The verdict's name in status, logs and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -51,7 +51,7 @@ pub struct ResolvedAddress {
     /// The SRV priority (RFC 2782); the lowest number is the best. An address gets connections only
     /// while no address with a better priority is reachable.
     pub priority: u16,
-    /// The address.
+    /// The IP address and port at which the backend listens.
     pub address: SocketAddr,
     /// The address's part of the backend's connections, relative to the other addresses (SRV
     /// weight). At least 1.
@@ -63,11 +63,14 @@ pub struct ResolvedAddress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Advice {
-    /// The endpoint is down, also if its health checks succeed.
+    /// The agent reports this address of the backend as down. That counts even if its health checks
+    /// succeed.
     pub is_down: bool,
-    /// The percentage of its normal share of new connections that the endpoint gets. 0 for none.
+    /// The percentage of its normal share of new connections that this address of the backend gets.
+    /// 0 for none.
     pub percent: u16,
-    /// The limit of connections that replaces the configured one. 0 for no limit.
+    /// The connection limit that the agent has set, which replaces the configured one. 0 for no
+    /// limit.
     pub max_connections: Option<u32>,
 }
 
@@ -81,12 +84,13 @@ impl Default for Advice {
     }
 }
 
-/// The verdicts of a backend before and after a change. A change that only affects which of its
-/// addresses get clients is reported, too.
+/// A backend's health (up, down or unknown) before and after a change. A change that only affects
+/// which of the backend's addresses get clients is reported, too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerdictChange {
-    /// The verdict before.
+    /// The backend's health before the change.
     pub from: Verdict,
-    /// The verdict now. The same as before if only the use of an endpoint has changed.
+    /// The backend's health after the change. It equals `from` if the change only affects which of
+    /// the backend's addresses get clients.
     pub to: Verdict,
 }

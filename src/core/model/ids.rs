@@ -7,41 +7,43 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// A node of the cluster.
+/// The id of a node of the cluster: the hash of its name.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct MemberId(pub u64);
 
-/// A VIP.
+/// The id of a VIP (virtual IP): the hash of its name.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct VipId(pub u64);
 
 impl VipId {
-    /// The second id of a VIP. When a reload adds addresses to a held VIP, the guard acquires them
-    /// like a separate VIP, under this id (R22 of `PROTOCOL.md`). Applied to the second id, the
-    /// function returns the first one.
+    /// The second id of a VIP, which stands for the addresses that a reload adds while this node
+    /// holds the VIP. The guard process acquires these addresses like a separate VIP, under the
+    /// second id (R22 of `PROTOCOL.md`). Applied to the second id, the function returns the first
+    /// one.
     #[must_use]
     pub const fn counterpart(self) -> Self {
         Self(!self.0)
     }
 }
 
-/// A proxied service.
+/// The id of a `[[service]]`: the hash of its name.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct ServiceId(pub u64);
 
-/// A backend of one service. A backend with the same name in another service has another id.
+/// The id of a backend of one service. A backend with the same name in another service has another
+/// id.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct BackendId(pub u64);
 
-/// A `[[check]]`.
+/// The id of a `[[check]]`: the hash of its name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CheckId(pub u64);
 
@@ -68,8 +70,9 @@ impl PortId {
 /// One address of one backend. Several backends of a service can have the same address, for example
 /// a database server as a replica and as the primary.
 ///
-/// Endpoints are ordered by address first, which [`Pool::state_at`](crate::Pool::state_at) needs. They are serialized as
-/// pairs, because daemons of different versions exchange pools during an upgrade.
+/// Endpoints are ordered by address first, which [`Pool::state_at`](crate::Pool::state_at) needs.
+/// They are serialized as pairs, because daemons of different versions exchange their lists of
+/// backends (`Pool`) during an upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "(SocketAddr, BackendId)", into = "(SocketAddr, BackendId)")]
 pub struct EndpointId {
@@ -85,8 +88,8 @@ impl EndpointId {
         Self { address, backend }
     }
 
-    /// A hash that is the same on all nodes and in all versions. It stands for the endpoint in
-    /// advertisements.
+    /// A 32-bit hash of the backend's id and address, which stands for this endpoint in
+    /// advertisements. It is the same on all nodes and in all versions.
     pub fn short(self) -> u32 {
         let ip = match self.address.ip() {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),

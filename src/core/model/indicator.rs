@@ -1,4 +1,5 @@
-//! The indicators by which the policy compares nodes; see `policy/POLICY.md`.
+//! Indicators: the pass/fail tests that each node runs on itself, such as whether its gateway
+//! answers. The policy compares the nodes by them to choose a VIP's holder; see `policy/POLICY.md`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{Cause, CheckId, PortId, ServiceId, Tracked, Verdict, VipId, hash};
 
-/// Something that each node measures about itself in the same way.
+/// A pass/fail test that each node runs on itself in the same way. The nodes compare their results
+/// to choose the holder of a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Indicator {
     /// The gateway on this VIP's interface answers.
@@ -15,8 +17,8 @@ pub enum Indicator {
     DefaultRoute(IpAddr),
     /// A local program listens at this address and port of a VIP.
     Listener(SocketAddr),
-    /// Other nodes reach the port of this service, or with `None` of a local program, which clients
-    /// use at this address.
+    /// Other nodes can connect to the port that clients use at this address. The port belongs to
+    /// this service, or with `None` to a local program.
     Port(Option<ServiceId>, SocketAddr),
     /// The service has a usable backend.
     Service(ServiceId),
@@ -24,12 +26,14 @@ pub enum Indicator {
     Check(CheckId),
 }
 
-/// Identifies a [`Indicator`] in messages. It is the same on every node.
+/// Identifies an [`Indicator`] (a pass/fail test that each node runs on itself) in messages. The id
+/// is the same on every node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IndicatorId(pub u32);
 
 impl Indicator {
-    /// The hash of the indicator's kind and subject.
+    /// The indicator's id in messages: a hash of its kind and of the VIP, address, service or check
+    /// that it tests.
     pub fn id(self) -> IndicatorId {
         let port = |service: Option<_>, at| PortId::new(service.unwrap_or_default(), at).0;
         let (kind, subject) = match self {
@@ -43,7 +47,8 @@ impl Indicator {
         IndicatorId(hash(hash(kind) ^ subject) as u32)
     }
 
-    /// The cause of a move from a holder that fails this indicator.
+    /// The cause that is reported when a VIP moves because this indicator (a node's test of itself)
+    /// fails on the holder.
     pub(crate) fn cause(self) -> Cause {
         match self {
             Self::Gateway(_) => Cause::GatewaySilent,
@@ -65,24 +70,27 @@ impl From<Tracked> for Indicator {
     }
 }
 
-/// A node's result of one indicator, in its advertisement. The ages are in microseconds, and stop
-/// growing after 71 minutes.
+/// A node's result of one indicator (a pass/fail test that each node runs on itself), as sent in
+/// its advertisement. The ages are in microseconds, and stop growing after 71 minutes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IndicatorReport {
-    /// The indicator.
+    /// The test that this result belongs to.
     pub id: IndicatorId,
-    /// The result, after `rise` and `fall`.
+    /// Whether the test passes or fails, after the thresholds `rise` and `fall` are applied.
     pub verdict: Verdict,
-    /// The number in the file of a `[[check]]`.
+    /// The number that a `[[check]]` has read from its file; `None` for other tests.
     pub number: Option<i16>,
-    /// For how long the node has had this result, and no run that contradicts it.
+    /// For how many microseconds the node has had this result, without a run of the test that
+    /// contradicts it.
     pub age: u32,
-    /// How long ago the latest run began. `None` unless that run confirms the result.
+    /// How many microseconds ago the latest run of the test began. `None` unless that run confirms
+    /// the result.
     pub run_age: Option<u32>,
 }
 
 impl IndicatorReport {
-    /// The parts that don't change with time alone.
+    /// A copy of the report with its ages set to zero, so that a comparison of two reports finds
+    /// only real changes.
     pub(crate) fn without_ages(&self) -> Self {
         Self {
             age: 0,

@@ -6,13 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::EndpointId;
 
-/// The loads of one daemon or of one node. An address without an entry has no clients.
+/// The open and waiting clients of one daemon or of one node, by backend address. An address
+/// without an entry has no clients.
 pub type BackendLoads = BTreeMap<EndpointId, BackendLoad>;
 
-/// The shares of one daemon or of one node. An address without an entry has the default.
+/// The share that one daemon or one node has of each backend address's cluster-wide connection
+/// limit. An address without an entry has the default value.
 pub type BackendShares = BTreeMap<EndpointId, BackendShare>;
 
-/// The clients of one address of a backend.
+/// The numbers of open and waiting clients at one address of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackendLoad {
@@ -23,42 +25,51 @@ pub struct BackendLoad {
 }
 
 impl BackendLoad {
-    /// How many connections would be open without a limit.
+    /// How many connections this backend address would have without a connection limit: the open
+    /// ones plus the waiting clients.
     pub fn demand(self) -> u32 {
         self.open.saturating_add(self.waiting)
     }
 }
 
-/// What a proxy needs to know about the other proxies' use of one address of a backend.
+/// One proxy's share of the cluster-wide connection limit of a backend address, and the connections
+/// that the other proxies have there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackendShare {
-    /// The proxy opens no connection while it has this many. It applies only to a backend with a limit.
+    /// This proxy's share of the backend's `max_connections`: it opens no connection to the address
+    /// while it has this many. The value is ignored for a backend without a limit.
     pub places: u32,
-    /// The open connections of all other proxies.
+    /// The connections that all other proxies of the cluster have open to this backend address.
     pub elsewhere: u32,
-    /// The part of `elsewhere` in proxies that get no new clients. `leastconn` counts it.
+    /// How many of the connections in `elsewhere` belong to proxies that get no new clients. The
+    /// balancing method `leastconn` counts them.
     pub draining: u32,
 }
 
-/// What a node advertises about one address of a backend.
+/// What a node advertises about its connections to one address of a backend, so that the nodes can
+/// divide the backend's connection limit among them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LoadReport {
-    /// The address's limit on the sender; 0 if it has none.
+    /// The connection limit that the sending node has for this backend address; 0 if it has none.
     pub limit: u32,
-    /// The sender's clients, with those of its old daemons.
+    /// The sending node's open and waiting clients, including those of its replaced daemons that
+    /// still finish their connections.
     pub load: BackendLoad,
-    /// The sender has at most this many connections until it has advertised a higher number.
+    /// The part of the connection limit that the sending node has reserved. It has at most this
+    /// many connections until it has advertised a higher number.
     pub reserved: u32,
-    /// The sender's share differs from `reserved`, and is about to change.
+    /// The sending node's share of the connection limit differs from `reserved`, and is about to
+    /// change.
     pub is_changing: bool,
     /// The sender has just stopped getting new clients, so its waiting ones have arrived before those
     /// of the other nodes.
     pub has_oldest_clients: bool,
-    /// The sender's position in the queue of nodes, for a limit that is too low for all of them. The
-    /// lowest number is first. 0 if the sender is not in that queue.
+    /// The sending node's position in the queue in which nodes wait for a share of a connection
+    /// limit that is too low for all of them. The lowest number is first. 0 if the node is not in
+    /// that queue.
     pub turn: u32,
 }
 
-/// The reports of one node, by [`EndpointId::short`].
+/// One node's reports about its connections to backend addresses, by [`EndpointId::short_hash`].
 pub type LoadReports = BTreeMap<u32, LoadReport>;

@@ -43,50 +43,54 @@ impl fmt::Display for Mac {
     reason = "nearly every message is an advertisement"
 )]
 pub enum Message {
-    /// The sender's state, sent at every interval.
+    /// The sender's state, sent at every advertisement interval.
     Advertisement(Advertisement),
     /// Asks the recipient to send an advertisement at once.
     Query,
-    /// The sender has released a VIP. Resent until it is acknowledged.
+    /// The sender has released a VIP, so another node can take it. The message is resent until it
+    /// is acknowledged.
     Resignation(Resignation),
     /// The resignation with this id has arrived.
     Acknowledgement(u32),
-    /// Asks for the recipient's vote for some addresses.
+    /// Asks the recipient to vote for the sender as the holder of some VIP addresses. Only with
+    /// `quorum = "majority"`.
     VoteRequest(VoteRequest),
-    /// The reply to a vote request: the addresses that the sender grants.
+    /// The reply to a vote request: the VIP addresses for which the sender gives the requester its
+    /// vote.
     Grant(Grant),
     /// Some of the sender's open connections, whose clients get a reset if the sender dies. This
     /// message has no acknowledgement, and no part in the election.
     Connections(ConnectionList),
 }
 
-/// Some of the open TCP connections that one node has at the addresses of a VIP. If the node dies,
-/// the holder resets them.
+/// Some of the open TCP connections that one node has at the addresses of a VIP. If that node dies,
+/// the node that then holds the VIP sends their clients a TCP reset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionList {
-    /// The VIP.
+    /// The VIP to which the clients are connected.
     pub vip: VipId,
     /// At most [`MAX_LENGTH`](Self::MAX_LENGTH) connections.
     pub connections: Vec<TcpConnection>,
 }
 
 impl ConnectionList {
-    /// With IPv4, a list of this length fits into one datagram.
+    /// The most connections in one list. With IPv4, a list of this length fits into one datagram.
     pub const MAX_LENGTH: usize = 64;
-    /// A node sends no more lists than this in each [`INTERVAL`](Self::INTERVAL). That is enough
-    /// for 50,000 connections.
+    /// The most lists of connections that a node sends in each [`INTERVAL`](Self::INTERVAL). That
+    /// is enough for 50,000 connections.
     pub const MAX_LISTS: usize = 800;
-    /// How often a node lists all its connections. It misses a connection that is younger.
+    /// How often a node sends the other nodes the lists of all its open TCP connections. They don't
+    /// learn of a connection that was opened since.
     pub const INTERVAL: Duration = Duration::from_secs(4);
-    /// The interval of a node with thousands of connections. The kernel needs some microseconds to
-    /// list each socket.
+    /// How often a node with thousands of connections lists them for the other nodes. It does so
+    /// less often, because the kernel needs some microseconds to list each socket.
     pub const LONG_INTERVAL: Duration = Duration::from_secs(8);
 }
 
 /// The two ends of a TCP connection, each with its address and port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TcpConnection {
-    /// The end at the VIP.
+    /// The server's end of the connection: an address of the VIP, and the port.
     pub server: (IpAddr, u16),
     /// The client's end.
     pub client: (IpAddr, u16),
@@ -105,7 +109,8 @@ pub struct Advertisement {
     pub name: String,
     /// The sender's version of chinthe.
     pub version: String,
-    /// The first bytes of the configuration's digest.
+    /// The first bytes of the digest of the sender's configuration. They show whether two nodes
+    /// have the same configuration.
     pub config: [u8; 8],
     /// The time until the next advertisement.
     pub interval: Duration,
@@ -114,33 +119,39 @@ pub struct Advertisement {
     /// The time on the sender's wall clock in milliseconds since the epoch. The core has no wall
     /// clock and sets 0; the driver sets the time when it sends the advertisement.
     pub wall_clock: u64,
-    /// The microseconds after `wall_clock`, below 1000. `wire` encodes them with the extensions. They
-    /// are no field of [`Extension`], because a change of that makes the recipient decide again.
+    /// The microseconds to add to `wall_clock`, below 1000. `wire` encodes them with the optional
+    /// fields. They are not a field of [`Extension`], because each change of that struct makes the
+    /// recipient run its decisions again.
     #[serde(skip)]
     pub wall_clock_microseconds: u16,
     /// The sender is stopping. This is its last advertisement.
     pub leaving: bool,
-    /// The incarnation of the sender's guard, which may resign on the sender's behalf.
+    /// The random id of the sender's guard process, which adds and removes the VIPs' addresses. The
+    /// guard may resign from VIPs on behalf of a dead or hung daemon.
     pub guard: Incarnation,
     /// The sender's guard process has started, so the sender can acquire a VIP at once.
     pub guard_runs: bool,
-    /// The sender's results of the indicators that fail on any node, sorted by id.
+    /// The sender's results of those indicators (pass/fail tests that each node runs on itself)
+    /// that fail on any node, sorted by id.
     pub indicators: Vec<IndicatorReport>,
-    /// The sender's open ports and load.
+    /// Which of the sender's service ports other nodes have found closed, and whether it has
+    /// clients.
     pub abilities: Abilities,
     /// The state of each VIP on the sender. `wire` encodes these entries in a shorter form.
     #[serde(skip)]
     pub vips: Vec<VipAdvertisement>,
     /// When the sender last received an advertisement from each other member.
     pub last_seen: Vec<LastSeen>,
-    /// The results of the path checks that the sender runs against other members.
+    /// The results of the path checks (test connections to service ports) that the sender runs
+    /// against other members.
     pub findings: Findings,
-    /// The voters in the sender's configuration. Empty if it needs no majority.
+    /// The nodes that may vote according to the sender's configuration. Empty unless it has
+    /// `quorum = "majority"`.
     pub voters: Voters,
-    /// The sender grants votes: it needs a majority, and its wait after the start is over (R14 of
-    /// `PROTOCOL.md`).
+    /// The sender answers vote requests: it has `quorum = "majority"`, and its waiting time after
+    /// the start is over (R14 of `PROTOCOL.md`).
     pub can_vote: bool,
-    /// The optional fields. `wire` encodes them after the message.
+    /// The advertisement's optional fields. `wire` encodes them after the message.
     #[serde(skip)]
     pub extension: Extension,
 }
@@ -149,33 +160,42 @@ pub struct Advertisement {
 /// default value. So a version skips the fields that it doesn't have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Extension {
-    /// The sender's ports of services and local programs that are in an unusual state.
+    /// The sender's TCP ports, of services and local programs, that are in an unusual state, such
+    /// as without a listener or with a full accept queue.
     pub listeners: Listeners,
-    /// An own address of the sender in a VIP's network, of the IP version that its messages don't use.
+    /// An own address of the sender in a VIP's network, of the other IP version than its cluster
+    /// messages use: IPv6 if they use IPv4, and the reverse.
     pub other_address: Option<IpAddr>,
     /// The members whose multicast advertisements reach the sender, while their unicast ones don't.
     pub only_multicast_from: Vec<MemberId>,
-    /// A hash of the backends that operators have taken out of use, as far as the sender has learned.
+    /// A hash of the set of backends that operators have put into drain or maintenance, as far as
+    /// the sender has learned.
     pub drained_backends: u64,
-    /// The services among [`Advertisement::indicators`] that pass on the sender, although a check of
-    /// their backends has failed or been late there in the last five minutes.
+    /// The services among [`Advertisement::indicators`] that have a usable backend on the sender,
+    /// although a health check of their backends has failed or been late there in the last five
+    /// minutes.
     pub unsteady_services: Vec<IndicatorId>,
-    /// The highest generation of a configuration file that the sender knows; 0 if it knows none.
+    /// The highest generation of any configuration file that the sender knows; 0 if it knows none.
+    /// A generation is a number that orders the files by the time of their reload.
     pub newest_generation: u32,
-    /// The generations that the sender knows. Empty while all running nodes have its file and its
-    /// `newest_generation`.
+    /// The configuration files that the sender knows, each with its generation: a number that
+    /// orders the files by the time of their reload. Empty while all running nodes have the
+    /// sender's file and its `newest_generation`.
     pub file_generations: Vec<FileGeneration>,
-    /// The sender's use of the backends that have a limit or `leastconn`. Empty in a cluster at rest.
+    /// The sender's connections to the backends that have a connection limit or use `leastconn`.
+    /// Empty in an idle cluster.
     pub backend_loads: LoadReports,
-    /// The backends that are down on another node, while no check of them has failed or been late on the
-    /// sender for five minutes, or since a start at least 15 s ago.
+    /// The backends that are down on another node, but reliably up on the sender: no health check
+    /// of them has failed or been late there for five minutes, or since a start at least 15 s ago.
     pub steady_backends: BackendSet,
-    /// The backends that the sender has [lost](crate::Backend::is_lost).
+    /// The backends that the sender has [lost](crate::Backend::is_lost): their health checks have
+    /// failed there for 15 s, while they have passed reliably on another node.
     pub lost_backends: BackendSet,
 }
 
-/// Some backends of a configuration file. Each service has one bit for each backend, in the file's
-/// order and beginning with the lowest bit. So thousands of backends fit into an advertisement.
+/// A set of backends, as a bitmap for each service. Each backend has one bit, in the order of the
+/// configuration file and beginning with the lowest bit. So thousands of backends fit into an
+/// advertisement.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BackendSet(BTreeMap<ServiceId, Vec<u8>>);
 
@@ -197,17 +217,20 @@ impl BackendSet {
     }
 }
 
-/// The age of a configuration file.
+/// A configuration file and its generation: a number by which nodes with different files find out
+/// which file is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileGeneration {
     /// The first bytes of the file's digest, as in [`Advertisement::config`].
     pub file: [u8; 8],
-    /// From 1 upwards. Of two files, the one with the higher number was reloaded later.
+    /// The file's generation, from 1 upwards. Of two configuration files, the one with the higher
+    /// number was reloaded later.
     pub generation: u32,
 }
 
-/// A node's TCP ports in an unusual state. The entry of an unspecified address applies to all addresses
-/// of its IP version that have none of their own.
+/// A node's TCP ports that are in an unusual state, such as without a listener or with a full
+/// accept queue. The entry of a wildcard address applies to all addresses of its IP version that
+/// have no entry of their own.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Listeners(pub BTreeMap<SocketAddr, ListenerState>);
 
@@ -215,13 +238,16 @@ impl Listeners {
     /// The most entries that an advertisement has.
     const MAX_ADVERTISED: usize = 64;
 
-    /// The state of one address and port; `None` if it is the usual one.
+    /// The unusual state of the TCP listener at one address and port; `None` if there is nothing
+    /// unusual.
     pub fn state_at(&self, address: SocketAddr) -> Option<ListenerState> {
         let exact = self.0.get(&address);
         exact.or_else(|| self.0.get(&wildcard(address))).copied()
     }
 
-    /// The entries for an advertisement. Full ports go first, so that no client can cause a move.
+    /// A copy with at most `MAX_ADVERTISED` ports, for an advertisement. Ports with a full accept
+    /// queue are kept first: that state excuses a failed check of the port, so an overload by
+    /// clients can't move a VIP.
     pub(crate) fn advertised(&self) -> Self {
         let mut entries: Vec<_> = self.0.clone().into_iter().collect();
         entries.sort_by_key(|(_, state)| *state != ListenerState::Full);
@@ -229,7 +255,7 @@ impl Listeners {
     }
 }
 
-/// The same port at the unspecified address of the same IP version.
+/// The wildcard address (`0.0.0.0` or `::`) with the IP version and the port of `address`.
 pub fn wildcard(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, address.port()).into(),
@@ -237,7 +263,8 @@ pub fn wildcard(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// What a node measures at one of its own TCP ports. Of several listeners, the last state counts.
+/// An unusual state that a node finds at one of its own TCP ports. If several listeners have
+/// different states, the variant that is declared last counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum ListenerState {
     /// A local program listens at the VIP, and not at the node's own address.
@@ -251,22 +278,24 @@ pub enum ListenerState {
 }
 
 impl Advertisement {
-    /// How long before this advertisement its sender had last received `other`. `last_seen` has to
-    /// be sorted by member.
+    /// How long before this advertisement its sender had last received an advertisement from
+    /// `other`; `None` if it doesn't list that node. `last_seen` has to be sorted by member.
     pub(crate) fn age_of(&self, other: MemberId) -> Option<Duration> {
         let list = &self.last_seen;
         let position = list.binary_search_by_key(&other, |seen| seen.member).ok()?;
         Some(list[position].age)
     }
 
-    /// Whether a vote of `other` can reach the sender: that had received `other` less than `max_age`
-    /// before, and not only its beacons.
+    /// Whether unicast messages from `other`, such as votes, reach the sender of this
+    /// advertisement. That is so if the sender had received `other` less than `max_age` before, and
+    /// not only by multicast.
     pub(crate) fn receives_unicast_from(&self, other: MemberId, max_age: Duration) -> bool {
         let is_recent = self.age_of(other).is_some_and(|age| age < max_age);
         is_recent && !self.lacks_unicast_from(other)
     }
 
-    /// Whether only the beacons of `other` reach the sender. Votes and gossip need unicast.
+    /// Whether the sender of this advertisement receives only the multicast advertisements of
+    /// `other`, and not its unicast ones. Votes and gossip need unicast.
     pub fn lacks_unicast_from(&self, other: MemberId) -> bool {
         self.extension.only_multicast_from.contains(&other)
     }
@@ -277,69 +306,75 @@ impl Advertisement {
     }
 }
 
-/// What the path checks of other nodes and the clients have shown about a node's ports.
+/// How well a node's service ports can be reached, as shown by real clients and by path checks: the
+/// test connections that other nodes make to these ports.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Abilities {
-    /// The node's service ports that the latest path checks of other nodes have found closed.
-    /// `None` if no node checks them.
+    /// The node's service ports that other nodes have found closed with their latest path checks
+    /// (test connections). `None` if no node checks them.
     pub closed_ports: Option<BTreeSet<PortId>>,
-    /// Another node's path check of this node's ports is expected, and has no result yet.
+    /// Another node is expected to test this node's ports with a path check (a test connection),
+    /// and there is no result yet.
     pub awaits_check: bool,
-    /// The ports on which the node has accepted a real client since their path checks began to
-    /// fail. Such a client outweighs the failed check.
+    /// The ports on which the node has accepted a real client since other nodes' path checks (test
+    /// connections) of them began to fail. Such a client outweighs the failed check.
     pub served_ports: BTreeSet<PortId>,
-    /// Clients have lately opened more connections to the node than a path check would.
+    /// Clients have lately opened more connections to the node than the path checks (test
+    /// connections) of other nodes would.
     pub is_busy: bool,
 }
 
 impl Abilities {
-    /// How many of the node's ports another node's path checks have found closed.
+    /// How many of the node's service ports other nodes have found closed with their path checks
+    /// (test connections).
     pub(crate) fn count_closed_ports(&self) -> usize {
         self.closed_ports.as_ref().map_or(0, BTreeSet::len)
     }
 }
 
-/// The results of a node's path checks, by the member that they concern.
+/// The results of the path checks (test connections to service ports) that a node runs against
+/// other members, by the checked member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Findings {
-    /// The closed ports of each member whose ports the node checks. `None` until all checks have a
-    /// result.
+    /// For each member whose ports this node tests, the ports that it has found closed. `None`
+    /// until all tests of that member have a result.
     pub closed_ports: Vec<(MemberId, Option<BTreeSet<PortId>>)>,
-    /// The sender's failing path checks through a VIP, as the checked member and the port. They are
-    /// listed even if that member serves clients on the port.
+    /// The sender's path checks (test connections) to a VIP's address that fail, each as the
+    /// checked member and the port. They are listed even if that member serves clients on the port.
     pub failed_checks: Vec<(MemberId, PortId)>,
 }
 
-/// The state of one VIP on one node.
+/// The state of one VIP on one node, as that node advertises it to the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VipAdvertisement {
-    /// The VIP.
+    /// The VIP that this entry describes.
     pub vip: VipId,
-    /// `Active` only while the kernel has the address.
+    /// The VIP's state on the node. It is `Active` only while the node's kernel has the address.
     pub state: VipState,
     /// The node is about to acquire the VIP. No other node may begin to do so (R6 of
     /// `PROTOCOL.md`).
     pub claims: bool,
-    /// The node would claim the VIP, but another machine answers its probes. Nodes of lower rank
-    /// wait meanwhile (R4 of `PROTOCOL.md`).
+    /// The node would acquire the VIP, but another machine answers its ARP or ND probes for the
+    /// address. Nodes of lower rank wait meanwhile (R4 of `PROTOCOL.md`).
     pub address_answered: bool,
-    /// The number of the hold, which increases with every new holder. A node that acquires the VIP
-    /// takes the highest term that it has seen, plus one.
+    /// The election term: a number that increases with every new holder of the VIP. A node that
+    /// acquires the VIP takes the highest term that it has seen, plus one.
     pub term: u32,
     /// How long the node has held the VIP; zero if it doesn't. It is sent in tenths of a second.
     pub held_for: Duration,
-    /// The holder of the VIP, if that is another member and is alive for the sender. Of several
-    /// holders, this is the one with the highest rank.
+    /// The other member that holds the VIP, if the sender currently receives its advertisements. Of
+    /// several holders, this is the one with the highest rank.
     pub reported_holder: Option<Holder>,
     /// The MAC address with which the node answers for the VIP.
     pub mac: Mac,
 
-    /// The node holds the leader of the VIP's group. This and the next three fields give the node's
-    /// rank in the election.
+    /// The VIP belongs to a group of VIPs that stay together, and the node holds the group's first
+    /// VIP. So it ranks first for this one. This and the next three fields give the node's rank in
+    /// the election.
     pub pinned: bool,
-    /// The node's faults, and the parts of its priority.
+    /// How well the node suits the VIP: its failed self-tests, and the parts of its priority.
     pub fitness: Fitness,
-    /// The effective priority.
+    /// The node's priority for the VIP, including the weights of tracked checks and services.
     pub effective_priority: u8,
     /// The tie-breaker for `placement = "spread"`: each VIP orders the nodes differently, and the
     /// highest number wins. 0 with another placement.
@@ -351,21 +386,26 @@ pub struct VipAdvertisement {
     /// The address of a machine on the VIP's network that the node reaches, and that is no member.
     /// It proves that the node is connected to that network.
     pub neighbour: Option<IpAddr>,
-    /// The node is in the VIP's ring, the chain of nodes that pass each other the packets of their
-    /// connections. So it may have clients. The holder sets this only with `active = "all"`.
+    /// The node is in the VIP's ring: the chain of nodes that have connections of the VIP, in which
+    /// each passes the packets of other connections to the next. So the node may have clients. The
+    /// holder sets this only with `active = "all"`.
     pub in_ring: bool,
     /// The node gets a share of the new connections. Only with `active = "all"`.
     pub serves: bool,
     /// How many of the checks that the VIP tracks don't pass on the node: 0 unless the VIP has
     /// `active = "all"` and `local_ports`.
     pub failed_checks: u8,
-    /// The result of the node's path checks of `reported_holder`.
+    /// The result of the path checks (test connections to the VIP's service ports) that the node
+    /// runs against `reported_holder`.
     pub path: Verdict,
-    /// One of these checks passes or is excused.
+    /// At least one port of the VIP may serve clients, by the node's path checks (test connections)
+    /// of the holder: the port answers, has a full accept queue, or has clients.
     pub path_may_serve: bool,
-    /// A path check through the VIP has passed at some time, as far as the node knows.
+    /// A path check (a test connection to a service port at the VIP's address) has passed at some
+    /// time, as far as the node knows.
     pub has_answered: bool,
-    /// The node fails the path checks through the VIP, or did so at the end of its last hold.
+    /// Other nodes' path checks (test connections) to the VIP fail while this node holds it, or did
+    /// so when it last held it. Such a node is *marked*, and ranks lower as a backup.
     pub is_marked: bool,
     /// New clients of one of the VIP's ports have to wait on the node.
     pub is_full: bool,
@@ -375,18 +415,24 @@ pub struct VipAdvertisement {
     pub draining_connections: Option<u32>,
     /// Why the node isn't eligible for the VIP; `None` if it is.
     pub ineligibility: Option<Cause>,
-    /// Set by a holder that keeps the VIP although a better node asks for it: that node, and why.
+    /// The better node to which the holder doesn't hand the VIP over, and the reason. Only a holder
+    /// sets this.
     pub hand_over_refusal: Option<HandOverRefusal>,
 }
 
-/// How well a node suits a VIP; see `policy/POLICY.md`.
+/// How well a node suits as the holder of a VIP: its faults (failed self-tests), its priority, and
+/// whether it may preempt. See `policy/POLICY.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Fitness {
-    /// The number of the VIP's indicators that fail on the node, without tracked checks.
+    /// The number of the node's faults: its self-tests for the VIP that fail, such as those of the
+    /// gateway, the listeners and the backends. Tracked checks are not counted.
     pub faults: u8,
-    /// On a backup: how many marked ports none of these indicators explains. Each is one more fault.
+    /// On a backup: the number of ports that other nodes could not reach through the VIP when this
+    /// node last held it, and whose failure is not explained by one of `faults`. Each counts as one
+    /// more fault.
     pub hidden_faults: u8,
-    /// One of `faults` is not a fault of the holder.
+    /// The node has a fault (a failed self-test, counted in `faults`) that the VIP's holder doesn't
+    /// have.
     pub has_extra_fault: bool,
     /// A tracked check or service fails on the node, and passes on the holder.
     pub has_extra_failed_check: bool,
@@ -394,22 +440,24 @@ pub struct Fitness {
     pub has_older_file: bool,
     /// The configured priority, 1 to 255.
     pub base_priority: u8,
-    /// The sum of the weights that count.
+    /// The sum of the weights that the VIP's tracked checks and services currently add to
+    /// `base_priority`. It can be negative.
     pub points: i32,
     /// An operator has moved the VIP to the node.
     pub is_destination: bool,
     /// The node can have only the IPv4 or only the IPv6 addresses of the VIP or of its group.
     pub is_partial: bool,
-    /// The node takes the VIP from a holder for its priority alone.
+    /// The node preempts: a higher priority is enough for it to replace a working holder.
     pub preempts: bool,
     /// The node's `preempt_delay`. It is sent in milliseconds.
     pub preempt_delay: Duration,
-    /// Why the node should not replace a living holder yet.
+    /// Why the node is not ready to replace a running holder yet; `None` if it is ready.
     pub not_ready: Option<Reason>,
 }
 
 impl Fitness {
-    /// The number of faults that counts for the order.
+    /// The number of faults by which nodes are ranked for a VIP, fewest first: the failed
+    /// self-tests, plus the ports that were unreachable when the node last held the VIP.
     pub fn all_faults(&self) -> u8 {
         self.faults.saturating_add(self.hidden_faults)
     }
@@ -426,20 +474,20 @@ pub struct HandOverRefusal {
     pub seconds: u16,
 }
 
-/// The holder of a VIP.
+/// The node that holds a VIP (keepalived's MASTER), with the election term in which it does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Holder {
-    /// The member.
+    /// The node that holds the VIP.
     pub member: MemberId,
-    /// The term of the member's hold.
+    /// The election term in which that node has acquired the VIP.
     pub term: u32,
 }
 
-/// The last advertisement that a node has received from a member. Nodes also learn the addresses of
-/// new members from it, long before gossip delivers them.
+/// When a node last received an advertisement from another member, and from which address. Nodes
+/// also learn the addresses of new members from these entries, long before gossip delivers them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastSeen {
-    /// The member.
+    /// The member that has sent the advertisement.
     pub member: MemberId,
     /// The address from which the member sends.
     pub address: IpAddr,
@@ -447,7 +495,8 @@ pub struct LastSeen {
     pub age: Duration,
 }
 
-/// A node has released a VIP: its kernel no longer has the address.
+/// The message with which a node announces that it has released a VIP: its kernel no longer has the
+/// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resignation {
     /// A number that is unique among the resignations of one daemon process. The acknowledgement
@@ -455,9 +504,11 @@ pub struct Resignation {
     pub id: u32,
     /// The released VIP.
     pub vip: VipId,
-    /// The term of the hold that has ended.
+    /// The election term in which the sender held the VIP. A late resignation doesn't end a later
+    /// term.
     pub term: u32,
-    /// The member that takes the VIP at once. The others wait for it.
+    /// The member that the sender names as the next holder. That member takes the VIP at once, and
+    /// the others wait for it.
     pub successor: Option<MemberId>,
 }
 
@@ -469,37 +520,40 @@ pub struct VoteRequest {
     pub requested_at: u64,
     /// How long the votes should be valid.
     pub valid_for: Duration,
-    /// The voters in the sender's configuration.
+    /// The nodes that may vote according to the sender's configuration.
     pub voters: Voters,
     /// The addresses that the sender holds or is about to acquire.
     pub addresses: Vec<RequestedAddress>,
-    /// Addresses that the sender's kernel doesn't have, and whose votes the sender returns.
+    /// VIP addresses for which the sender gives back the votes that it got earlier. Its kernel
+    /// doesn't have these addresses.
     pub unused: Vec<IpAddr>,
 }
 
-/// An address in a [`VoteRequest`].
+/// A VIP address for which a node asks for votes in a [`VoteRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestedAddress {
-    /// The address.
+    /// The VIP address that the sender holds or is about to acquire.
     pub address: IpAddr,
     /// The VIP to which the address belongs on the sender. A resignation from this VIP frees the
     /// vote.
     pub vip: VipId,
-    /// The term of the hold.
+    /// The election term in which the sender holds the address, or is about to.
     pub term: u32,
 }
 
-/// A voter's reply to a [`VoteRequest`].
+/// A voter's reply to a [`VoteRequest`]: its time-limited vote for the requester as the holder of
+/// some VIP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// Repeats [`VoteRequest::requested_at`], so that the requester can count the grant from that
     /// time.
     pub requested_at: u64,
-    /// How long the grant is valid, from the time of the request.
+    /// How long the vote is valid, from the time of the request.
     pub valid_for: Duration,
-    /// The sender's present and recent lists of voters, except that of the request (R20 of
+    /// The lists of voters that the sender's configuration has now or had recently, except the list
+    /// in the request. The vote counts only together with a majority of each (R20 of
     /// `PROTOCOL.md`). Usually there are none.
     pub other_lists: Vec<Voters>,
-    /// The granted addresses.
+    /// The VIP addresses for which the sender votes for the requester.
     pub addresses: Vec<IpAddr>,
 }

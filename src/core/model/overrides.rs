@@ -17,13 +17,14 @@ use crate::model::{MemberId, Time};
 /// other values, and a peer must not be able to fill the memory.
 pub const MAX_OVERRIDES: usize = 100;
 
-/// All overrides, one for each target and kind.
+/// All operator overrides (drains, maintenance, weights and moves of VIPs), one for each target and
+/// kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Overrides {
     entries: BTreeMap<(OverrideTarget, OverrideKind), Override>,
 }
 
-/// What an override applies to, by name.
+/// The backend, node or VIP to which an operator override applies, by name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "all fields are names")]
 pub enum OverrideTarget {
@@ -31,14 +32,15 @@ pub enum OverrideTarget {
     Backend { service: String, backend: String },
     /// The backends with this name in all services.
     Everywhere { backend: String },
-    /// A node.
+    /// The node with this name.
     Node { node: String },
-    /// A VIP.
+    /// The VIP with this name.
     Vip { vip: String },
 }
 
 impl OverrideTarget {
-    /// Whether one of the targets is a backend in all services, and the other one a part of it.
+    /// Whether both targets name the same backend, one of them in all services and the other one in
+    /// a single service.
     fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Backend { backend, .. }, Self::Everywhere { backend: name })
@@ -50,7 +52,7 @@ impl OverrideTarget {
     }
 }
 
-/// What an override changes.
+/// The property that an operator override changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OverrideKind {
     /// The state of a backend or node.
@@ -73,7 +75,8 @@ pub enum OverrideValue {
 }
 
 impl OverrideValue {
-    /// Whether the value only ends an earlier override.
+    /// Whether the value restores the normal behaviour, and so only ends an earlier operator
+    /// override.
     pub const fn is_default(self) -> bool {
         matches!(
             self,
@@ -81,7 +84,7 @@ impl OverrideValue {
         )
     }
 
-    /// What the value changes.
+    /// The property that this value overrides: state, weight or holder.
     pub const fn kind(self) -> OverrideKind {
         match self {
             Self::State(_) => OverrideKind::State,
@@ -116,12 +119,13 @@ pub enum AdminState {
     /// A backend gets no new connections, a node holds no VIP. Open connections and health checks
     /// continue.
     Drain,
-    /// Maintenance: the same as `Drain`, but a backend's health checks stop.
+    /// Maintenance: a backend gets no new connections and a node holds no VIP, as with `Drain`. In
+    /// addition, a backend's health checks stop.
     Maint,
 }
 
 impl AdminState {
-    /// The name in status and commands.
+    /// The state's name in the status and in commands.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -138,10 +142,10 @@ pub struct Stamp {
     pub writer: MemberId,
 }
 
-/// An operator override.
+/// A setting that an operator has made at run time, such as a drain, a weight or the move of a VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Override {
-    /// The new value.
+    /// The state, weight or holder that the operator has set.
     pub value: OverrideValue,
     /// When and where the override was made.
     pub stamp: Stamp,
@@ -155,8 +159,9 @@ pub struct Override {
 }
 
 impl Override {
-    /// The tombstone that ends this override. All nodes derive the same one, and it is earlier than
-    /// each later command of an operator.
+    /// The tombstone that ends this override: an entry with the default value and a slightly later
+    /// stamp. All nodes derive the same tombstone, and each later command of an operator replaces
+    /// it.
     pub(crate) fn end(self) -> Self {
         let value = match self.value.kind() {
             OverrideKind::State => OverrideValue::State(AdminState::Ready),
@@ -175,14 +180,16 @@ impl Override {
         }
     }
 
-    /// Whether the entry is the tombstone of an override whose target has gone. No operator has set it.
+    /// Whether the entry is a tombstone: it was not set by an operator, and only ends an override
+    /// whose backend, node or VIP no longer exists.
     pub fn is_tombstone(&self) -> bool {
         self.stamp.writer == Stamp::NO_WRITER && self.value.is_default()
     }
 }
 
 impl Stamp {
-    /// The lowest id, which loses each tie.
+    /// The `writer` of a tombstone, which no operator has set. It is the lowest id, so an
+    /// operator's override with the same time wins.
     const NO_WRITER: MemberId = MemberId(0);
 }
 
@@ -208,8 +215,8 @@ impl Overrides {
         Ok(true)
     }
 
-    /// Removes the oldest override that no longer changes anything, if it is older than `stamp`.
-    /// All nodes remove the same one.
+    /// Makes room in the full table: removes the oldest override that no longer changes anything,
+    /// if it is older than `stamp`. All nodes remove the same one. Fails if there is none.
     fn make_room(&mut self, stamp: Stamp) -> Result<(), OverridesFull> {
         let is_over = |entry: &Override| {
             entry.value.is_default()
@@ -235,8 +242,8 @@ impl Overrides {
         Ok(())
     }
 
-    /// A stamp for a new override. It is later than all known stamps, even if the wall clock was
-    /// set back.
+    /// The logical time for a new operator override. It is later than that of all stored overrides,
+    /// even if the wall clock was set back. `wall_clock` is in milliseconds since the Unix epoch.
     pub fn stamp(&self, wall_clock: u64, writer: MemberId) -> Stamp {
         let latest = self
             .entries
@@ -269,12 +276,13 @@ impl Overrides {
         (self.state(&targets, now), weight)
     }
 
-    /// The state of a node.
+    /// The state that operators have set for the node with this name; `Ready` if there is none.
     pub fn node(&self, node: &str, now: Time) -> AdminState {
         self.state(&[OverrideTarget::Node { node: node.into() }], now)
     }
 
-    /// The node to which a VIP is pinned.
+    /// The node to which an operator has moved the VIP with this name; `None` if no such move is in
+    /// effect.
     pub fn pin(&self, vip: &str, now: Time) -> Option<MemberId> {
         match self.latest(
             &[OverrideTarget::Vip { vip: vip.into() }],
@@ -286,8 +294,8 @@ impl Overrides {
         }
     }
 
-    /// The stamp of a VIP's latest move, also of one that has ended. It tells a repeated move from
-    /// the earlier one.
+    /// The logical time of an operator's latest move of a VIP, even if that move has ended. It
+    /// distinguishes a repeated move from the earlier one.
     pub(crate) fn move_stamp(&self, vip: &str) -> Option<Stamp> {
         let target = OverrideTarget::Vip { vip: vip.into() };
         let entry = self.entries.get(&(target, OverrideKind::Holder))?;

@@ -1,4 +1,4 @@
-//! Why an eligible node holds a VIP, or doesn't.
+//! The reasons why a node that is eligible for a VIP holds it, or doesn't.
 
 use strum::VariantArray;
 
@@ -12,9 +12,10 @@ pub enum Reason {
     Vacant,
     /// No node holds the VIP, but another machine answers for the address.
     AddressAnswered,
-    /// The holder has fewer faults.
+    /// The holder has fewer faults (failed self-tests, such as a silent gateway) than the node.
     MoreFaults,
-    /// The node has fewer faults, but fails a tracked check that the holder passes.
+    /// The node has fewer faults (failed self-tests) than the holder, but fails a tracked check
+    /// that the holder passes.
     CheckFailed,
     /// The holder has a higher priority.
     LowerPriority,
@@ -28,18 +29,20 @@ pub enum Reason {
     OtherFile,
     /// The node's `preempt_delay` has not passed.
     PreemptDelay,
-    /// The node waits because it has lost the VIP repeatedly.
+    /// The node's failback is delayed, because it has lost the VIP repeatedly.
     BackOff,
-    /// The holder fails an indicator, and the next runs will show whether the node fails it, too.
+    /// A self-test, such as that of the gateway, fails on the holder. The VIP stays until the next
+    /// runs have shown whether it fails on this node, too.
     AwaitsProof,
-    /// The holder fails an indicator that has no result on the node.
+    /// A self-test, such as that of the gateway, fails on the holder, but has no result on this
+    /// node. The node may have the same fault, so a move might not help.
     NoProof,
     /// The node has only just got the VIP's network back, or may be losing it.
     Recovering,
-    /// The node's verdict on a backend differs from the holder's, and it has run too few health
-    /// checks to confirm it, or to count the backend as lost.
+    /// The node and the holder disagree about the health of a backend. The node has run too few
+    /// health checks to confirm its result, or to count the backend as unreachable only from there.
     BackendsUnconfirmed,
-    /// Something that the VIP tracks has no result on the node yet.
+    /// A check or service that the VIP tracks has no result on the node yet.
     TrackUnchecked,
     /// The node's advertisements don't show that it receives the holder.
     HolderNotReceived,
@@ -50,20 +53,22 @@ pub enum Reason {
     /// The node would not get the votes of a majority: it reaches too few voters, or these have
     /// just started.
     NoMajority,
-    /// The path check of the node's ports has no result yet.
+    /// The path check (another node's test connection) of the node's ports has no result yet.
     PortUnchecked,
     /// The holder waits for a still better node that is about to become ready, so that the VIP
     /// moves only once.
     BetterNodeExpected,
-    /// The holder keeps the VIP from a still better node, and advertises only its reason for that
-    /// one.
+    /// Another node is first in line for the VIP. The holder keeps the VIP for now, and advertises
+    /// only its reason for refusing that node.
     NotFirst,
     /// The holder and the node have not exchanged their latest state yet.
     Pending,
-    /// The holder has lost the backends of a service. The node reaches them, but has had failed or late
-    /// checks of them, so the difference has to last for a minute.
+    /// The holder can't reach the backends of a service, and the node can. But the node has had
+    /// failed or late health checks of them too, so the VIP moves only when the difference has
+    /// lasted for a minute.
     Unsteady,
-    /// The node has failed the path checks again when it was tried, and the next try waits.
+    /// When the node last got the VIP for a try, other nodes again could not connect to the VIP's
+    /// ports. The next try waits for a back-off.
     FailedTry,
     /// The node's configuration file is older than the holder's.
     OlderFile,

@@ -23,16 +23,19 @@ pub struct Settings {
     /// How long a starting node waits for the peers' gossip state, such as operator overrides. Zero
     /// if there can be no peers.
     pub sync_timeout: Duration,
-    /// The first bytes of the configuration's digest.
+    /// The first bytes of the configuration's digest. They show whether two nodes have the same
+    /// configuration.
     pub config: [u8; 8],
-    /// The nodes that vote: a hold needs the votes of a majority of them. `None` with `quorum =
-    /// "none"`.
+    /// The nodes that vote: a node needs the votes of a majority of them to hold a VIP. `None` with
+    /// `quorum = "none"`.
     pub voters: Option<Voters>,
-    /// How long this daemon may be silent while its kernel answers, before its VIPs move.
+    /// How long this daemon may be silent before its VIPs move, while its kernel still answers ARP
+    /// or ND for them.
     pub hang_timeout: Duration,
     /// This node votes but never holds a VIP.
     pub witness: bool,
-    /// The entries of `[cluster.nodes]`, and then those of `seeds`.
+    /// The nodes that the configuration names: the entries of `[cluster.nodes]`, and then those of
+    /// `seeds`.
     pub named_nodes: Vec<NamedNode>,
     /// How many other nodes the configuration names. A starting node stops waiting for members once
     /// it has received that many.
@@ -40,14 +43,15 @@ pub struct Settings {
     /// With up to this many other nodes, every node advertises at every interval. In larger
     /// clusters, backups advertise less often. At least 1.
     pub small_cluster_peers: usize,
-    /// The VIPs, in the file's order.
+    /// The VIPs, in the order of the configuration file.
     pub vips: Vec<VipSettings>,
-    /// The services, in the file's order.
+    /// The services, in the order of the configuration file.
     pub services: Vec<ServiceSettings>,
-    /// The backends of the services with `enabled = false`, and on a witness all backends, each as the
-    /// names of service and backend. They keep their overrides.
+    /// The configured backends that this node doesn't use, each as the names of service and
+    /// backend: those of services with `enabled = false`, and on a witness all. Their operator
+    /// overrides are kept.
     pub disabled_backends: Vec<(String, String)>,
-    /// The checks, in the file's order.
+    /// The `[[check]]` sections, in the order of the configuration file.
     pub checks: Vec<CheckSettings>,
 }
 
@@ -68,7 +72,7 @@ pub enum NamedNode {
 }
 
 impl NamedNode {
-    /// The address in the file; `None` for a host name.
+    /// The node's IP address in the configuration file; `None` for a host name.
     pub fn address(&self) -> Option<IpAddr> {
         match self {
             Self::Listed { address, .. } | Self::SeedAddress(address) => Some(*address),
@@ -76,8 +80,8 @@ impl NamedNode {
         }
     }
 
-    /// Whether two entries mean the same machine. In `[cluster.nodes]`, another name or another address
-    /// means a replacement.
+    /// Whether two entries of the configuration mean the same machine. In `[cluster.nodes]`, an
+    /// entry with another name or another address is another machine, which replaces the old one.
     pub fn is_same_node(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::SeedAddress(_), _) | (_, Self::SeedAddress(_)) => {
@@ -97,7 +101,8 @@ impl NamedNode {
 const INTERVAL_WITHOUT_VIPS: Duration = Duration::from_secs(1);
 
 impl Settings {
-    /// The times for the shortest advertisement interval of all VIPs.
+    /// The basis of this node's election timers: the shortest advertisement interval of all its
+    /// VIPs, and `hang_timeout`.
     pub(crate) fn timing(&self) -> Timing {
         let interval = self.vips.iter().map(|vip| vip.advertisement_interval).min();
         Timing {
@@ -115,7 +120,7 @@ pub struct ServiceSettings {
     pub id: ServiceId,
     /// The service's name, which operator overrides refer to.
     pub name: String,
-    /// The backends, in the file's order.
+    /// The service's backends, in the order of the configuration file.
     pub backends: Vec<BackendSettings>,
     /// How long connections continue on a node from which their VIP has moved.
     pub drain_timeout: Duration,
@@ -125,14 +130,16 @@ pub struct ServiceSettings {
     pub is_udp: bool,
     /// The connections to a backend are closed when it goes down.
     pub closes_when_backend_down: bool,
-    /// The connections to a backup are closed when an earlier backend returns. Together with
-    /// `closes_when_backend_down`, this gives a database one writer at a time.
+    /// The connections to a backup backend are closed when a backend before it in the list is up
+    /// again. Together with `closes_when_backend_down`, this gives a database one writer at a time.
     pub closes_when_backend_returns: bool,
-    /// The addresses for the service's path checks; `None` with `path_check = false`.
+    /// The addresses for the service's path checks, in which nodes connect to the service as a
+    /// client does; `None` with `path_check = false`.
     pub path_check: Option<PathCheckSettings>,
 }
 
-/// What the path checks of a service or of a VIP's `local_ports` need.
+/// The addresses for the path checks of a service or of a VIP's `local_ports`. In a path check, a
+/// node connects to a port as a client does.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PathCheckSettings {
     /// The addresses and ports to which clients connect.
@@ -147,11 +154,11 @@ pub struct PathCheckSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackendSettings {
-    /// The id.
+    /// The backend's id.
     pub id: BackendId,
-    /// The name, which operator overrides refer to.
+    /// The backend's name, which operator overrides refer to.
     pub name: String,
-    /// Where the backend is.
+    /// The backend's IP address and port, or its DNS name.
     pub address: BackendAddress,
     /// The longest time between two results of the backend's health check: interval plus timeout.
     pub check_interval: Duration,
@@ -162,18 +169,20 @@ pub struct BackendSettings {
     pub rise: u32,
     /// How many checks in a row must fail before a backend that is up counts as down.
     pub fall: u32,
-    /// How long an address that is up again gets fewer connections. Zero if it gets its whole share
-    /// at once.
+    /// How long an address of the backend gets fewer connections after it has come up again. Zero
+    /// if it gets its whole share at once.
     pub slow_start: Duration,
-    /// An agent reports on the backend, so [`Input::Advised`](crate::Input::Advised) can arrive.
+    /// The backend has an agent check (HAProxy's `agent-check`), so
+    /// [`Input::Advised`](crate::Input::Advised) can arrive.
     pub has_agent: bool,
     /// The health check has `type = "none"`.
     pub has_no_check: bool,
-    /// The health check may pass while the clients' port is closed: it uses another protocol, address or port, or none.
+    /// The backend's health check may pass while the port for clients is closed: the check uses
+    /// another protocol, address or port, or none.
     pub has_indirect_check: bool,
     /// The configured share of new connections, 0 to 256.
     pub weight: u16,
-    /// The backend gets clients only while no earlier one is up.
+    /// The backend is a backup: it gets clients only while no backend before it in the list is up.
     pub is_backup: bool,
     /// How many connections each address may have from all nodes together; `None` for no limit.
     pub max_connections: Option<usize>,
@@ -199,7 +208,7 @@ impl Default for BackendAddress {
 /// The settings of one `[[check]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckSettings {
-    /// The id.
+    /// The check's id.
     pub id: CheckId,
     /// Successes in a row after which a failed check counts as successful.
     pub rise: u32,
@@ -214,45 +223,50 @@ pub struct CheckSettings {
     reason = "they are independent options"
 )]
 pub struct VipSettings {
-    /// The id, the same on every node.
+    /// The VIP's id, the same on every node.
     pub id: VipId,
-    /// The name, which operator overrides refer to.
+    /// The VIP's name, which operator overrides refer to.
     pub name: String,
-    /// The addresses.
+    /// The VIP's IP addresses, which move together.
     pub addresses: Vec<IpAddr>,
     /// The configured priority: 1 to 254, or 255 for the address owner.
     pub base_priority: u8,
-    /// The highest priority that the file gives to a node by its name; 0 without one.
+    /// The highest priority for this VIP that the configuration file gives to any node by its name;
+    /// 0 if it names none.
     pub highest_priority: u8,
     /// How often this node advertises.
     pub advertisement_interval: Duration,
     /// How long this node waits for a silent holder before it claims the VIP. `None` for 1.5 of the
     /// holder's advertisement intervals, which is also the minimum.
     pub dead_interval: Option<Duration>,
-    /// When a living holder is replaced.
+    /// The rules for preemption: when this node replaces a holder that still runs.
     pub preempt_policy: PreemptPolicy,
     /// How a node makes sure that the address of a silent holder is free.
     pub probe_method: ProbeMethod,
     /// The tracked services and checks, each with its effect on the priority.
     pub track: Vec<(Tracked, Weight)>,
-    /// The first VIP of this VIP's group, whose holder the others follow; `None` without a group.
-    /// It can be this VIP itself. All VIPs of a group have the same priority and `track`.
+    /// The first VIP of this VIP's group; `None` without a group. All VIPs of a group follow the
+    /// first one to its holder, and have the same priority and `track`. The first VIP can be this
+    /// one.
     pub leader: Option<VipId>,
     /// Whether `notify` commands run after the VIP's transitions.
     pub has_notify: bool,
-    /// How long such a command may run, and a program that it starts may need to listen.
+    /// How long a `notify` command may run, and how long a program that it starts may need until it
+    /// listens.
     pub notify_timeout: Duration,
-    /// A check of the VIP or of one of its services has `passes_on = "one"`.
+    /// The VIP follows a primary, such as that of a database: a check of the VIP or of one of its
+    /// services has `passes_on = "one"`.
     pub follows_primary: bool,
     /// The services that listen on one of the VIP's addresses.
     pub services: Vec<ServiceId>,
     /// The TCP ports of local programs that may serve on several nodes at once.
     pub local_ports: Vec<u16>,
-    /// The addresses for the path checks of `local_ports`; `None` if there are no such checks.
+    /// The addresses for the path checks of `local_ports`, in which nodes connect to these ports as
+    /// a client does; `None` if there are no such checks.
     pub path_check: Option<PathCheckSettings>,
     /// How long the connections at `local_ports` continue on a node from which the VIP has moved.
     pub drain_timeout: Duration,
-    /// All candidates serve clients: `active = "all"`.
+    /// All eligible nodes serve the VIP's clients, not only its holder: `active = "all"`.
     pub is_all_active: bool,
     /// With `active = "all"`, a node gets a share of the clients only after a test has shown that
     /// the holder's packets arrive there.
@@ -264,7 +278,8 @@ pub struct VipSettings {
 }
 
 impl VipSettings {
-    /// The VIP whose order decides where this one is: the leader of its group, or itself.
+    /// The VIP whose election decides which node holds this one: the first VIP of its group, or
+    /// this VIP itself if it has no group.
     pub(crate) fn elected_as(&self) -> VipId {
         self.leader.unwrap_or(self.id)
     }
@@ -277,7 +292,8 @@ impl VipSettings {
         !self.local_ports.is_empty()
     }
 
-    /// Whether local programs get clients on all nodes.
+    /// Whether the VIP's clients at `local_ports` are spread over the local programs of all nodes
+    /// (`active = "all"`).
     pub(crate) fn spreads_local_ports(&self) -> bool {
         self.is_all_active && self.has_local_ports()
     }
@@ -288,10 +304,10 @@ impl VipSettings {
     }
 }
 
-/// When a living holder hands a VIP to another node.
+/// The rules for preemption: when a holder that still runs hands a VIP to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PreemptPolicy {
-    /// This node replaces a living holder of lower priority.
+    /// This node replaces a running holder of lower priority.
     pub preempt: bool,
     /// How long this node has to be better than a working holder before it replaces it.
     pub preempt_delay: Duration,
@@ -332,7 +348,8 @@ pub enum ProbeMethod {
     Timeout,
 }
 
-/// What a VIP tracks.
+/// A service or check that a VIP tracks: its health changes the node's priority or eligibility for
+/// the VIP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Tracked {
     /// A service: healthy while it listens and this node reaches a backend.

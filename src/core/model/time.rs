@@ -1,7 +1,7 @@
 //! Monotonic time in nanoseconds.
 //!
-//! `std::time::Instant` can't be sent to another process, but the driver has to tell the guard when
-//! a hold ends.
+//! `std::time::Instant` can't be sent to another process, but the daemon has to send the guard
+//! process the time at which a VIP's addresses must be removed.
 
 use std::fmt;
 use std::ops::{Add, Sub};

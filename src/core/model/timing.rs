@@ -1,9 +1,11 @@
-//! How long leases, holds, grants and the fence last, and how these times follow from
+//! The timers that limit how long a node can answer for a VIP, and how they follow from
 //! `cluster.hang_timeout`.
 //!
-//! A hung daemon loses a VIP at the end of its *hold*. If the guard hangs too, the *fence* silences
-//! the VIP a little later. Without a fence the *lease* is the last limit: the kernel then removes
-//! the address.
+//! The daemon gets a VIP from the guard process for a limited time, the *hold*, and keeps renewing
+//! it. So a hung daemon loses the VIP at the end of its hold. If the guard hangs too, a packet
+//! filter, the *fence*, silences the VIP a little later. Without a fence the address's lifetime in
+//! the kernel, the *lease*, is the last limit. A *grant* is another node's vote, with
+//! `quorum = "majority"`.
 //!
 //! `PROTOCOL.md` has the reason for each timer of the election.
 //!
@@ -33,21 +35,24 @@ pub const SLOWEST: Timing = Timing {
     hang_timeout: LONGEST_HANG_TIMEOUT,
 };
 
-/// The guard renews leases and firewall rules at this interval.
+/// The interval at which the guard process renews the lifetimes that the VIPs' addresses and its
+/// firewall rules have in the kernel.
 pub const LEASE_RENEWAL: Duration = Duration::from_millis(500);
 /// A firewall rule counts as renewed if it lacks at most this much of its lifetime. A busy kernel
 /// may not have processed the latest renewal yet, so this is more than [`LEASE_RENEWAL`].
 pub const RULE_RENEWAL_TOLERANCE: Duration = Duration::from_millis(1200);
-/// A holder renews its holds at least this often.
+/// The longest time between two orders with which the daemon renews its holds. A hold is the time
+/// for which the guard process keeps a VIP's addresses.
 pub const HOLD_RENEWAL: Duration = Duration::from_millis(400);
-/// How much longer than a hold the fence (the packet filter that silences a hung node) stays open.
-/// The multicast advertisement that keeps it open may leave this late after the daemon has decided
-/// to send it.
+/// How long the fence (the packet filter that silences a hung node) stays open after the guard
+/// process should have removed a VIP that was not renewed. The multicast advertisement that keeps
+/// the fence open may leave this late after the daemon has decided to send it.
 pub const FENCE_MARGIN: Duration = Duration::from_millis(20);
-/// A guard that is busy, or waits for the kernel, reports at this interval that it still works.
+/// The interval at which the guard process sends the daemon a heartbeat while it is busy or waits
+/// for the kernel.
 pub const GUARD_HEARTBEAT: Duration = Duration::from_millis(20);
-/// When the guard process has died, its holds last at least this long, so that a new guard can
-/// start and inherit them.
+/// When the guard process has died, the node keeps its VIPs for at least this long, so that a new
+/// guard can start and take them over.
 pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 
 /// The assumed time after a move until all clients have learned the new holder's MAC address. Until
@@ -55,35 +60,37 @@ pub const HOLD_WITHOUT_GUARD: Duration = Duration::from_millis(800);
 pub(crate) const ARP_CONVERGENCE: Duration = Duration::from_secs(1);
 /// The time between two ARP or ND probes while another machine still answers for the address.
 pub(crate) const PROBE_INTERVAL_AFTER_REPLY: Duration = Duration::from_millis(10);
-/// In a split brain, a hold surely is the older one if it began this much earlier (R9 of
-/// `PROTOCOL.md`).
+/// In a split brain, a node surely counts as the older holder of the VIP if it has acquired the VIP
+/// this much earlier than the other one (R9 of `PROTOCOL.md`).
 pub(crate) const SENIORITY: Duration = Duration::from_secs(1);
-/// A holder releases the VIP this long before its grants expire, so that it can still send its
-/// resignation.
+/// A holder releases the VIP this long before the votes of its majority expire, so that it can
+/// still announce the release to the other nodes.
 pub(crate) const GRANT_MARGIN: Duration = Duration::from_millis(20);
-/// How long the daemon usually waits for a reply of the guard. On an idle machine the reply takes
-/// microseconds.
+/// How long the daemon usually waits for a reply of the guard process. On an idle machine the reply
+/// takes microseconds.
 pub(crate) const GUARD_ANSWER: Duration = Duration::from_millis(200);
-/// A hold lasts about three advertisement intervals at least. With long intervals, that minimum is
-/// capped at this time.
+/// The guard process keeps a VIP for at least about three advertisement intervals after each
+/// renewal. With long intervals, that minimum is capped at this time.
 const THREE_LONG_INTERVALS: Duration = Duration::from_millis(1400);
-/// The kernel counts an address's lifetime in whole seconds. It can remove the address up to
-/// `LEASE_EARLY` too early, or up to `LEASE_LATE` too late.
+/// How much too early the kernel can remove an address whose lifetime ends. It counts lifetimes in
+/// whole seconds.
 const LEASE_EARLY: Duration = Duration::from_millis(100);
+/// How much too late the kernel can remove an address whose lifetime has ended.
 const LEASE_LATE: Duration = Duration::from_millis(1250);
 
-/// The two settings from which all other times follow.
+/// The two settings from which all timers of the election and of the guard process are calculated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {
     /// The time between two advertisements of a holder.
     pub interval: Duration,
-    /// How long a daemon may be silent while its kernel answers; from 100 ms to 10 s.
+    /// How long a daemon may be silent before its VIPs move, while its kernel still answers ARP or
+    /// ND for them; from 100 ms to 10 s.
     pub hang_timeout: Duration,
 }
 
 impl Timing {
-    /// How long the guard keeps a VIP after a renewal: a little longer than `hang_timeout`, and
-    /// about three intervals at least.
+    /// How long the guard process keeps a VIP's addresses after the daemon's last renewal: a little
+    /// longer than `hang_timeout`, and at least about three advertisement intervals.
     pub const fn hold(self) -> Duration {
         let beyond = min(
             fraction(self.hang_timeout, 1, 20),
@@ -95,8 +102,8 @@ impl Timing {
         )
     }
 
-    /// The time between two probes of an address that doesn't answer. A packet that needs longer
-    /// counts as lost.
+    /// The time between two ARP or ND probes for a VIP's address that doesn't answer. A packet that
+    /// needs longer counts as lost.
     pub const fn probe_interval(self) -> Duration {
         Duration::from_micros(if self.interval.as_millis() <= 20 {
             750
@@ -111,8 +118,8 @@ impl Timing {
         self.hang_timeout.saturating_add(Duration::from_secs(1))
     }
 
-    /// How long each beacon (a holder's multicast advertisement) keeps the fence open. When the
-    /// fence closes, the kernel drops the VIP's packets.
+    /// How long each multicast advertisement of a holder keeps its fence open. The fence is a
+    /// packet filter that drops the VIP's packets when it closes, and so silences a hung node.
     pub const fn fence(self) -> Duration {
         self.hold()
             .saturating_add(if self.interval.as_micros() <= HOLD_RENEWAL.as_micros() {
@@ -123,8 +130,9 @@ impl Timing {
             })
     }
 
-    /// How long a voter's vote is valid. If the grant reaches the holder within 30 ms, it outlasts
-    /// the time for which a beacon opens the fence.
+    /// How long a vote for a VIP's holder is valid, with `quorum = "majority"`. If the vote reaches
+    /// the holder within 30 ms, it outlasts the time for which one advertisement keeps the holder's
+    /// fence open. The fence is the packet filter that silences a hung node.
     pub const fn grant(self) -> Duration {
         let for_fence = fraction(
             self.fence().saturating_add(Duration::from_millis(40)),
@@ -136,8 +144,8 @@ impl Timing {
         max(max(for_fence, for_requests), Duration::from_millis(500))
     }
 
-    /// How long the daemon waits for a reply of the guard before it replaces the guard. The new
-    /// guard then has the rest of the hold to take over.
+    /// How long the daemon waits for a reply of the guard process before it replaces that process.
+    /// The new guard has to take over in the time that remains until the VIPs expire.
     pub const fn guard_timeout(self) -> Duration {
         let rest_of_hold = self.hold().saturating_sub(min(HOLD_RENEWAL, self.interval));
         max(
@@ -146,7 +154,8 @@ impl Timing {
         )
     }
 
-    /// The lifetime of an address in the kernel, in whole seconds.
+    /// The lifetime with which a VIP's address is added to the kernel, in whole seconds. The kernel
+    /// removes the address by itself unless the guard process renews it.
     pub const fn lease(self) -> Duration {
         let longest_hold = max(self.longest_hold(), self.hold_with_lost_guard());
         let needed = longest_hold
@@ -155,35 +164,42 @@ impl Timing {
         Duration::from_secs(needed.as_millis().div_ceil(1000) as u64)
     }
 
-    /// How long the kernel surely keeps an address after a renewal.
+    /// How long the kernel surely keeps a VIP's address after the guard process has renewed its
+    /// lifetime.
     pub const fn shortest_lease(self) -> Duration {
         self.lease().saturating_sub(LEASE_EARLY)
     }
 
-    /// How long the kernel can keep an address after a renewal.
+    /// How long the kernel can keep a VIP's address, at most, after the guard process has renewed
+    /// its lifetime.
     pub const fn longest_lease(self) -> Duration {
         self.lease().saturating_add(LEASE_LATE)
     }
 
-    /// How long the fence and the rules for draining VIPs apply without a renewal.
+    /// How long the guard's firewall rules stay in effect without a renewal: those that silence the
+    /// VIPs of a hung node (the fence), and those for draining VIPs.
     pub const fn rule_lifetime(self) -> Duration {
         self.lease().saturating_add(Duration::from_secs(3))
     }
 
-    /// How long after its last advertisement a node can answer for a VIP, at any interval and
-    /// without a fence.
+    /// The longest time after its last advertisement for which a failed node can still answer ARP
+    /// or ND for a VIP. It is valid for any advertisement interval, and without the packet filter
+    /// that normally silences a hung node.
     pub const fn stale_time(self) -> Duration {
         self.longest_hold()
             .saturating_add(GUARD_ANSWER)
             .saturating_add(self.longest_lease())
     }
 
+    /// The longest time for which a guard process keeps a VIP after a renewal, with this
+    /// `hang_timeout` and any advertisement interval.
     const fn longest_hold(self) -> Duration {
         max(self.hold(), THREE_LONG_INTERVALS)
     }
 
-    /// The longest time for which a hold outlives a hung guard's last renewal: the daemon notices
-    /// the hang, and then keeps the hold while a new guard starts.
+    /// The longest time for which a node keeps a VIP after the last renewal by a guard process that
+    /// then hangs. The daemon first has to notice the hang, and then keeps the VIP while a new
+    /// guard starts.
     const fn hold_with_lost_guard(self) -> Duration {
         HOLD_RENEWAL
             .saturating_add(self.guard_timeout())
@@ -231,27 +247,30 @@ const _: () = {
     SLOWEST.check();
 };
 
-/// How long a holder counts on a grant of this length. The difference covers clocks whose speeds
-/// differ by 6 %, and a guard that wakes late.
+/// How long a VIP's holder relies on a vote that is valid for `grant` on the voter. The result is
+/// shorter, to cover clocks whose speeds differ by 6 %, and a guard process that wakes late.
 pub(crate) const fn grant_for_holder(grant: Duration) -> Duration {
     let margin = fraction(grant, 1, 16).saturating_add(Duration::from_millis(10));
     grant.saturating_sub(max(margin, Duration::from_millis(50)))
 }
 
 /// How long a claim (a node's announcement that it is about to acquire a VIP) lasts on a node with
-/// this many VIPs. Half of it is for the probes, and half for the guard (R7 of `PROTOCOL.md`).
+/// this many VIPs. Half of the time is for the ARP or ND probes, and half for the guard process to
+/// add the addresses (R7 of `PROTOCOL.md`).
 pub const fn claim_time(vips: usize) -> Duration {
     Duration::from_millis(500).saturating_add(acquisition_time(vips))
 }
 
-/// How long a node respects another node's claim (R3 and R6 of `PROTOCOL.md`). That is longer than
-/// [`claim_time`], to cover the fence, and clocks whose rates differ by 6 %.
+/// How long a node refrains from acquiring a VIP after another node has announced that it is about
+/// to (R3 and R6 of `PROTOCOL.md`). That is longer than [`claim_time`], to cover the delay of the
+/// packet filter that silences a hung node, and clocks whose rates differ by 6 %.
 pub(crate) const fn claim_wait(vips: usize) -> Duration {
     fraction(claim_time(vips).saturating_add(FENCE_MARGIN), 16, 15)
 }
 
-/// Candidates claim a vacant VIP one slot after the other, the best one first (R2 of
-/// `PROTOCOL.md`). A slot is long enough for a better node's claim to arrive.
+/// The length of one time slot of an election, on a node with this many VIPs. Candidates claim a
+/// VIP without a holder in successive slots, the best one first (R2 of `PROTOCOL.md`). A slot is
+/// long enough for a better node's claim to arrive.
 pub(crate) const fn slot(vips: usize) -> Duration {
     max(Duration::from_millis(20), acquisition_time(vips))
 }

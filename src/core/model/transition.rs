@@ -11,11 +11,11 @@ use crate::model::{Time, VipId};
 /// One change of a VIP's state on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transition {
-    /// The VIP.
+    /// The VIP whose state has changed.
     pub vip: VipId,
-    /// The state before.
+    /// The VIP's state before the transition.
     pub from: VipState,
-    /// The state after.
+    /// The VIP's state after the transition.
     pub to: VipState,
     /// Why the state has changed.
     pub cause: Cause,
@@ -23,9 +23,9 @@ pub struct Transition {
     pub at: Time,
     /// This node's effective priority at the time of the transition.
     pub priority: u8,
-    /// The term of the hold that begins or ends.
+    /// The election term in which this node begins or ceases to hold the VIP.
     pub term: u32,
-    /// The duration of each phase, if `to` is `Active`.
+    /// How long each phase of the takeover took, if `to` is `Active`.
     pub phases: Option<Phases>,
 }
 
@@ -60,7 +60,7 @@ pub enum VipState {
 }
 
 impl VipState {
-    /// The name in status, logs and metrics.
+    /// The state's name in status, logs and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -115,9 +115,11 @@ pub enum Cause {
     Conflict,
     /// The node no longer has the votes of a majority.
     NoMajority,
-    /// The hold was not renewed in time.
+    /// The daemon did not renew its time-limited hold on the VIP in time, for example because it
+    /// hung.
     HoldExpired,
-    /// The guard has ended, or could not hold the VIP.
+    /// The guard process, which adds and removes the addresses, has ended or could not hold the
+    /// VIP.
     GuardLost,
     /// Another program has removed the address repeatedly.
     AddressRemoved,
@@ -141,7 +143,9 @@ pub enum Cause {
     NoListener,
     /// A service has no usable backend on the holder, and has one on another node.
     NoBackend,
-    /// A tracked check fails on the holder of a VIP whose `local_ports` a router spreads.
+    /// A tracked check fails on the VIP's holder, and a router spreads the clients of the VIP's
+    /// `local_ports` over the nodes. The holder can't give up its share of these clients, so the
+    /// VIP moves.
     CheckFailed,
 }
 
@@ -179,7 +183,7 @@ impl Cause {
         )
     }
 
-    /// The name in logs and metrics.
+    /// The cause's name in logs and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -188,10 +192,12 @@ impl Cause {
 /// How long the phases of a takeover took.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Phases {
-    /// From the old holder's last advertisement until it was suspected. Zero if it resigned.
+    /// The time from the old holder's last advertisement until this node suspected its failure.
+    /// Zero if the old holder resigned.
     pub detect: Duration,
-    /// From the suspicion or the resignation to the decision to take the VIP.
+    /// The time from suspecting the old holder's failure, or from its resignation, until this node
+    /// decided to take the VIP.
     pub elect: Duration,
-    /// From the decision until the kernel had the address.
+    /// The time from the decision to take the VIP until the kernel had the address.
     pub assign: Duration,
 }

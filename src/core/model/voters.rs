@@ -1,4 +1,5 @@
-//! The list of voters. `election/quorum/voters.rs` has the rules for its changes.
+//! The list of the nodes that vote on a VIP's holder with `quorum = "majority"`.
+//! `election/quorum/voters.rs` has the rules for changes of the list.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::MemberId;
 
-/// The nodes of `[cluster.nodes]` in one node's configuration, in the order of their ids.
+/// The nodes that vote on a VIP's holder with `quorum = "majority"`: those of `[cluster.nodes]` in
+/// one node's configuration, in the order of their ids.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(from = "BTreeSet<MemberId>")]
 pub struct Voters(Vec<MemberId>);
@@ -24,7 +26,7 @@ impl FromIterator<MemberId> for Voters {
 }
 
 impl Voters {
-    /// The voters.
+    /// The ids of the nodes that vote, in ascending order.
     pub fn ids(&self) -> &[MemberId] {
         &self.0
     }

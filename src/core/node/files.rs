@@ -1,8 +1,9 @@
-//! Which of two different configuration files is the newer one.
+//! The order of the nodes' configuration files by age: which of two different files is the newer
+//! one.
 //!
-//! Each reload of another text gives that file the next *generation*, a logical clock (Lamport, 1978).
-//! Nodes advertise the generations that they know while they differ. So a starting node learns the
-//! age of its file from the others, and no clock and no disk is used.
+//! Each reload of another text gives that file the next *generation*, a logical clock (Lamport,
+//! 1978). Nodes advertise the generations that they know while they differ. So a starting node
+//! learns the age of its file from the others, and no clock and no disk is used.
 
 use std::cmp::Reverse;
 
@@ -11,25 +12,30 @@ use serde::{Deserialize, Serialize};
 use crate::members::Members;
 use crate::model::{FileGeneration, Time};
 
-/// How many files are remembered besides this node's. The age of an older one is unknown.
+/// For how many configuration files a node remembers the generation (logical age), besides its own
+/// file. The age of an older file is unknown.
 const MOST_FILES: usize = 16;
 
 /// The first bytes of a configuration's digest.
 type Digest = [u8; 8];
 
-/// The generations of this node's file, and of those that the cluster has run lately.
+/// The generations of this node's configuration file, and of those that the cluster has run lately.
+/// A generation is a logical clock: the file with the higher one was reloaded later.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Files {
-    /// This node's file. `None` in the state of a daemon of version 0.6.0.
+    /// The digest of this node's configuration file. `None` in the saved state of a daemon of
+    /// version 0.6.0.
     own: Option<Digest>,
-    /// The newest file comes first. Empty until some node reloads another text.
+    /// The digests and generations of the known configuration files, the newest first. Empty until
+    /// some node reloads a changed file.
     known: Vec<FileGeneration>,
 }
 
 impl Files {
-    /// Records the file that this node runs. Only a reload makes a file newer, also a reload back to
-    /// an earlier text. A start doesn't, and neither does a reload of the same text.
+    /// Records the digest of the configuration file that this node runs. Only a reload of a
+    /// different text makes a file the newest one, also a reload back to an earlier text. A start
+    /// doesn't.
     pub(crate) fn record_own(&mut self, file: Digest) {
         let Some(before) = self.own.replace(file) else {
             return;
@@ -48,7 +54,8 @@ impl Files {
         self.learn(&[FileGeneration { file, generation }]);
     }
 
-    /// Adds the generations that a member advertises. Returns whether any was new.
+    /// Merges the generations (logical ages) of configuration files, such as those that a member
+    /// advertises, into the known ones. Returns whether that has changed anything.
     pub(crate) fn learn(&mut self, generations: &[FileGeneration]) -> bool {
         if generations.is_empty() {
             return false;
@@ -70,12 +77,14 @@ impl Files {
         known.map(|one| one.generation)
     }
 
-    /// The highest generation of all files; 0 if none is known.
+    /// The highest generation (logical clock of reloads) of all known configuration files; 0 if
+    /// none is known.
     pub(crate) fn newest_generation(&self) -> u32 {
         self.known.first().map_or(0, |one| one.generation)
     }
 
-    /// Whether `file` is older than `other`. False if the age of either is unknown.
+    /// Whether the configuration file with the digest `file` is older than the one with the digest
+    /// `other`. False if the age of either is unknown.
     pub(crate) fn is_older(&self, file: Digest, other: Digest) -> bool {
         match (self.generation_of(file), self.generation_of(other)) {
             (Some(generation), Some(other)) => generation < other,
@@ -83,7 +92,8 @@ impl Files {
         }
     }
 
-    /// The generations for an advertisement. It has none while all running nodes agree.
+    /// The generations (logical ages) of configuration files for this node's advertisement. Empty
+    /// while all running nodes have the same file and the same newest generation.
     pub(crate) fn to_advertise(&self, members: &Members, now: Time) -> Vec<FileGeneration> {
         let all_agree = members.alive_or_suspect(now).all(|(_, member)| {
             let theirs = member.advertisement();

@@ -28,14 +28,16 @@ use crate::services::{Peers, Service, Services};
 
 /// The longest time that a stopping node waits for connections to end.
 const LONGEST_STOP: Duration = Duration::from_secs(30);
-/// Stop requests within this time count as one, because systemd's signal arrives twice. A later one
-/// ends the wait for connections.
+/// Stop requests within this time after the first one count as the same request, because systemd's
+/// signal arrives twice. A later request ends the wait for open connections.
 const SIGNAL_TIME: Duration = Duration::from_millis(300);
 
-/// How late the message of a node with another version may be.
+/// The allowance for delay when this node decides whether a node of an incompatible version, whose
+/// messages it can't read, still runs. It is added to five advertisement intervals.
 const OTHER_VERSION_MARGIN: Duration = Duration::from_millis(250);
 
-/// Everything outside a VIP's own record that its decisions depend on.
+/// The read-only view that the decisions about one VIP get of everything else: the time, the state
+/// of this node, and the other members.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
     pub(crate) now: Time,
@@ -46,15 +48,16 @@ pub(crate) struct Context<'a> {
     pub(crate) members: &'a Members,
 }
 
-/// The times of a stop that has been requested.
+/// The times of a requested shutdown of this node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stop {
     pub(crate) since: Time,
-    /// When the connections that still drain are closed.
+    /// When a stopping node closes the connections that are still open.
     pub(crate) cuts_at: Time,
 }
 
-/// This node, and its view of the cluster.
+/// The state that all VIPs of this node share: its settings, services and readiness, and its view
+/// of the other nodes.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeState {
     /// The node's settings. Their list of VIPs is empty, because each VIP's record has its own
@@ -67,14 +70,17 @@ pub(crate) struct NodeState {
     pub(crate) members: Members,
     /// The state of the majority vote; `None` with `quorum = "none"`.
     pub(crate) quorum: Option<Quorum>,
-    /// Whether this node granted votes at its last decision (R14 of `PROTOCOL.md`).
+    /// Whether this node took part in majority votes at its last decision. It doesn't for some time
+    /// after its start (R14 of `PROTOCOL.md`), nor with `quorum = "none"`.
     pub(crate) can_vote: bool,
     pub(crate) overrides: Overrides,
-    /// The state that operators have set for this node.
+    /// The administrative state that operators have set for this node, such as ready or drain.
     pub(crate) admin_state: AdminState,
-    /// See [`Extension::drained_backends`](crate::Extension::drained_backends).
+    /// A hash of the backends that operators have taken out of use, which this node advertises; see
+    /// [`Extension::drained_backends`](crate::Extension::drained_backends).
     pub(crate) drained_backends: u64,
-    /// See [`Extension::backend_loads`](crate::Extension::backend_loads).
+    /// This node's connections and reservations at backends with a limit or with `leastconn`, as it
+    /// advertises them; see [`Extension::backend_loads`](crate::Extension::backend_loads).
     pub(crate) backend_loads: LoadReports,
     pub(crate) files: Files,
     pub(crate) services: Services,
@@ -84,15 +90,16 @@ pub(crate) struct NodeState {
     pub(crate) results: IndicatorResults,
     /// The sequence number of the last advertisement.
     pub(crate) sequence: u64,
-    /// When the fence closes, and the kernel starts to drop packets, for the first of the held
-    /// VIPs.
+    /// When the fence, the packet filter that silences a hung node, starts to drop the packets of a
+    /// held VIP unless this node extends the time. With several VIPs, the earliest such time.
     pub(crate) fence_closes_at: Time,
     /// A guard process has started and takes orders.
     pub(crate) guard_runs: bool,
     /// When this node last released a VIP.
     pub(crate) released_at: Option<Time>,
     pub(crate) stop: Option<Stop>,
-    /// See [`Input::BecomesWitness`](crate::Input::BecomesWitness).
+    /// An upgrade is starting a new daemon that may hold no VIP, so this one hands its VIPs over;
+    /// see [`Input::BecomesWitness`](crate::Input::BecomesWitness).
     pub(crate) becomes_witness: bool,
     /// Until when a node whose messages this version can't read counts as running.
     pub(crate) other_version_until: Time,
@@ -140,7 +147,8 @@ impl NodeState {
         (node, vips)
     }
 
-    /// Applies new settings. Those of the VIPs are taken out and returned.
+    /// Applies reloaded settings to the node. The settings of the VIPs are taken out and returned,
+    /// because each VIP stores its own.
     pub(crate) fn reload(&mut self, mut settings: Settings, now: Time) -> Vec<VipSettings> {
         let timing = settings.timing();
         if timing != self.timing && !self.is_fenced(now) {
@@ -161,7 +169,8 @@ impl NodeState {
         vips
     }
 
-    /// Updates the roster, and removes expired members. Returns whether the roster has changed.
+    /// Updates the roster (the list of the cluster's nodes) from the members' advertisements, and
+    /// removes expired members. Returns whether the roster has changed.
     pub(crate) fn update_roster(&mut self, now: Time, effects: &mut Effects) -> bool {
         let recipients = self.roster.recipients().len();
         let has_changed = self.roster.update(&self.members, &self.settings, now);
@@ -181,7 +190,8 @@ impl NodeState {
         has_changed
     }
 
-    /// Continues slow starts, and updates the lost backends and the readiness.
+    /// Updates what depends on time and on other nodes: the weights of backends in slow start, the
+    /// backends that only other nodes reach, and whether this node is ready and may vote.
     pub(crate) fn update(&mut self, now: Time, effects: &mut Effects) {
         let Self {
             members,
@@ -221,8 +231,9 @@ impl NodeState {
         }
     }
 
-    /// Records a message that this version can't read. Its sender counts as running for longer
-    /// than the five intervals of a backup in a large cluster.
+    /// Records that a node of an incompatible version has sent a message that this version can't
+    /// read. That node counts as running for a little more than five advertisement intervals, the
+    /// longest pause between its messages.
     pub(crate) fn record_other_version(&mut self, now: Time) {
         self.other_version_until = now + self.timing.interval * 5 + OTHER_VERSION_MARGIN;
     }
@@ -239,9 +250,9 @@ impl NodeState {
             .is_some_and(|quorum| quorum.is_unlisted(&self.members, now))
     }
 
-    /// The first moment after `time` at which all VIPs need a decision without an input: a member
-    /// has been silent for long enough, the fence closes, an indicator settles, or this node begins to vote or may
-    /// rebalance again.
+    /// The first moment after `time` at which all VIPs need a decision without an input. For
+    /// example, a member has been silent for too long, the fence closes, a measured result counts
+    /// as confirmed, or this node begins to vote or may rebalance again.
     pub(crate) fn next_change(&self, time: Time) -> Option<Time> {
         let timeouts = self
             .members
@@ -287,7 +298,7 @@ impl NodeState {
         self.has_same_file(member) && theirs.extension.drained_backends != self.drained_backends
     }
 
-    /// Each service with its settings, in the file's order.
+    /// The settings and the state of each service, in the order of the configuration file.
     pub(crate) fn configured_services(&self) -> impl Iterator<Item = (&ServiceSettings, &Service)> {
         let all = self.settings.services.iter();
         all.filter_map(|settings| Some((settings, self.services.get(settings.id)?)))
@@ -325,8 +336,8 @@ impl NodeState {
         self.readiness.ineligibility().is_none() && self.stop.is_none()
     }
 
-    /// Whether the fence blocks this node's VIPs, because the node has sent no beacon (multicast
-    /// advertisement) for too long.
+    /// Whether the fence, a packet filter, blocks this node's VIPs, because the node has sent no
+    /// beacon (multicast advertisement) for too long.
     fn is_fenced(&self, now: Time) -> bool {
         now >= self.fence_closes_at
     }

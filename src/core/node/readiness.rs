@@ -1,5 +1,5 @@
-//! Whether this node may hold VIPs. It may not before it can serve clients, nor while it is
-//! isolated.
+//! The readiness of this node: whether it may hold VIPs. It may not before it can serve clients,
+//! nor while it is isolated.
 //!
 //! A node becomes ready when all of this is true:
 //!
@@ -8,11 +8,11 @@
 //!   configured), or one second has passed.
 //! * The state that the cluster had before this node started has arrived, or the wait for it is
 //!   over.
-//! * The holders' forwarded connections have arrived (`connections`).
+//! * The holders' forwarded connections have arrived (`transfers`).
 //!
 //! A node that loses all peers and all backends at nearly the same time is isolated: its own
 //! network has probably failed although the link is up. It is ready again when that has ended and a
-//! new round of health checks is complete.
+//! new sweep of health checks, which covers every backend, is complete.
 
 use std::time::Duration;
 
@@ -24,14 +24,15 @@ use crate::model::{Cause, Time};
 /// How long a node waits for peers that it has not seen, unless three advertisement intervals are
 /// longer.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// When a whole cluster starts, a node waits for better nodes that are still starting. That phase
-/// lasts for this time at most.
+/// The longest time after its start for which a node leaves vacant VIPs to better nodes that are
+/// still starting, as when a whole cluster starts.
 const LONGEST_START: Duration = Duration::from_secs(10);
 /// If a node loses all peers and all backends within this time, it assumes a common cause: its own
 /// network. The time is long because health checks need some time to fail.
 const ISOLATION_WINDOW: Duration = Duration::from_secs(10);
 
-/// The readiness of one node.
+/// The state from which follows whether this node is ready to hold VIPs: it has finished its start,
+/// can serve clients, and isn't isolated.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Readiness {
@@ -49,8 +50,8 @@ pub(crate) struct Readiness {
     /// this time, up to `start_limit`.
     start_ends_at: Time,
     start_limit: Time,
-    /// The highest sum so far of the nodes that were seen and the nodes that were ready. When it
-    /// grows, `start_ends_at` is extended.
+    /// The highest value so far of the number of peers seen plus the number of ready nodes. When it
+    /// grows, the cluster is still starting, and `start_ends_at` is extended.
     start_progress: usize,
     /// When the node stops waiting for the peers' gossip state.
     sync_ends_at: Time,
@@ -62,7 +63,8 @@ pub(crate) struct Readiness {
     isolated: bool,
     peers_lost_at: Option<Time>,
     backends_lost_at: Option<Time>,
-    /// A backend has been reached since the start.
+    /// This node has reached a backend at some time since its start. Only then can it count as
+    /// having lost all backends.
     had_backends: bool,
 }
 
@@ -71,21 +73,24 @@ pub(crate) struct Readiness {
 pub(crate) struct ReadinessFacts {
     /// All services accept connections.
     pub(crate) listening: bool,
-    /// Every backend has been checked since the round of health checks started.
+    /// Every backend has had a health check since the present sweep began. A sweep begins at the
+    /// start, and when the node's network has failed or returned.
     pub(crate) round_complete: bool,
     /// The kernel-forwarded connections of a holder have not all arrived yet.
     pub(crate) is_receiving: bool,
-    /// The number of peers that have been seen.
+    /// The number of other nodes of which this node has an advertisement.
     pub(crate) peers_seen: usize,
     /// The number of peers that can hold a VIP.
     pub(crate) peers_ready: usize,
-    /// Peers have been seen, and none of them is responsive.
+    /// This node has received advertisements of other nodes, and none of those nodes is responsive
+    /// now.
     pub(crate) peers_gone: bool,
     /// All peers are gone, and at least one disappeared without resigning.
     pub(crate) peers_lost: bool,
-    /// A backend is reached, or there are none.
+    /// This node reaches at least one backend, or no backend is configured.
     pub(crate) backends_reached: bool,
-    /// A backend is down or ejected. Backends that operators have taken out of use don't count.
+    /// At least one backend is down, or ejected after a failed connect. Backends that operators
+    /// have taken out of use don't count.
     pub(crate) backends_failed: bool,
 }
 
@@ -128,13 +133,15 @@ impl Readiness {
         self.synced = true;
     }
 
-    /// Whether the peers' state has arrived, or the wait for it is over.
+    /// Whether the peers' gossip state, such as operator overrides, has arrived since this node's
+    /// start, or the wait for it is over.
     pub(crate) fn is_synced(&self) -> bool {
         self.synced
     }
 
-    /// Updates the readiness. Returns `true` if the node has just become isolated and needs a new
-    /// round of health checks.
+    /// Updates whether this node is ready to hold VIPs. Returns `true` if the node has just become
+    /// isolated, that is, has lost all peers and all backends. All backends then have to be checked
+    /// again.
     pub(crate) fn update(&mut self, facts: &ReadinessFacts, now: Time) -> bool {
         // The node stops waiting for peers when it has seen all configured ones. If none is
         // configured, any peer is enough, unless all that it has seen are already gone.
@@ -190,8 +197,8 @@ impl Readiness {
         now < self.start_ends_at
     }
 
-    /// Whether this node has just started, or is isolated: the return of its network counts as a
-    /// start.
+    /// Whether this node has just started, or is isolated from all peers and backends. The return
+    /// of an isolated node's network counts as a start.
     pub(crate) fn is_starting(&self, now: Time) -> bool {
         self.has_just_started(now) || self.isolated
     }
@@ -330,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_loses_all_peers_and_backends_at_once_is_not_ready_until_a_new_round_is_complete()
+    fn a_node_that_loses_all_peers_and_backends_at_once_is_not_ready_until_a_new_sweep_is_complete()
     {
         let mut readiness = node(1, Duration::ZERO);
         readiness.update(&HEALTHY, at(0));

@@ -1,7 +1,9 @@
-//! This node's results of the indicators by which the policy compares nodes, and since when it has them.
+//! This node's results of the indicators, and since when it has had them. An indicator is something
+//! that each node measures about itself, such as a gateway, a service or a check. The policy
+//! compares the nodes by them.
 //!
-//! A node advertises a result only while the indicator fails on some node. So in a healthy cluster the
-//! advertisements have none.
+//! A node advertises a result only while the indicator fails on some node. So in a healthy cluster
+//! the advertisements have none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,24 +13,29 @@ use crate::members::{Member, Members};
 use crate::model::{Indicator, IndicatorId, IndicatorReport, Time, Verdict};
 use crate::services::{CheckResult, Services};
 
-/// The most results that an advertisement has.
+/// The most results of indicators (checks, services, gateways and so on) that one advertisement
+/// contains.
 const MAX_REPORTS: usize = 1024;
-/// More than an advertisement usually needs to arrive.
+/// An upper estimate of the time that an advertisement usually needs to reach another node.
 const MESSAGE_DELAY: Duration = Duration::from_millis(20);
 
-/// When a service fails on one node and passes on a steady one, both repeat their checks for this
-/// long. The first failures of a backend that refuses at random then rarely look like a difference.
+/// For how long two nodes repeat the health checks of a service that fails on one of them and
+/// passes on the other, if the passing one has had no recent failure. The first failures of a
+/// backend that refuses at random then rarely look like a difference between the nodes.
 pub(crate) const REPETITION_TIME: Duration = Duration::from_millis(40);
-/// The time between two of these checks.
+/// The time between two repeated health checks of a service that has just begun to fail on one node
+/// while it passes on another.
 const REPETITION_DISTANCE: Duration = Duration::from_millis(20);
 
-/// The time in which all runs of an indicator on one node have had the same result.
+/// The latest result of an indicator (a check, a service, a gateway and so on) on one node, and the
+/// period in which all its runs there have had that result.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Streak {
     pub(crate) result: CheckResult,
-    /// When the first of these runs ended.
+    /// When the indicator got its present result: the end of the first run that had it.
     pub(crate) since: Time,
-    /// When the latest run began. `None` unless it confirms the result.
+    /// When the latest run of the indicator began, if that run has confirmed the present result;
+    /// otherwise `None`.
     pub(crate) confirmed_at: Option<Time>,
     /// The indicator is a service that passes, but the node has had a failed or late check of its
     /// backends in the last five minutes.
@@ -36,8 +43,9 @@ pub(crate) struct Streak {
 }
 
 impl Streak {
-    /// What a member advertises about an indicator. `None` if the indicator doesn't fail there, and the member
-    /// hasn't learned that it fails elsewhere.
+    /// The result of an indicator (a check, a service and so on) that a member advertises. `None`
+    /// if it advertises none: the indicator doesn't fail there, and the member hasn't learned that
+    /// it fails elsewhere.
     pub(crate) fn of(member: &Member, id: IndicatorId) -> Option<Self> {
         let reports = &member.advertisement().indicators;
         let report = reports[reports.binary_search_by_key(&id, |report| report.id).ok()?];
@@ -57,8 +65,9 @@ impl Streak {
         })
     }
 
-    /// The *proof*: whether each of two nodes has confirmed its result by a run that began after the
-    /// other one got its result. A difference is then no shared fault that one has noticed first.
+    /// Whether two nodes have provably had their results at the same time: each has confirmed its
+    /// result by a run that began after the other one got its result. A difference is then no
+    /// shared fault that one node has noticed first. The policy calls this the *proof*.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.confirmed_at >= Some(other.since) && other.confirmed_at >= Some(self.since)
     }
@@ -72,19 +81,23 @@ impl Streak {
     }
 }
 
-/// The present result of an indicator.
+/// The present result of an indicator: of something that this node measures about itself, such as a
+/// check, a service or a gateway.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sample {
     pub(crate) indicator: Indicator,
     pub(crate) result: CheckResult,
-    /// See [`Streak::confirmed_at`].
+    /// When the latest run that has confirmed the result began; see
+    /// [`IndicatorStreak::confirmed_at`].
     pub(crate) confirmed_at: Option<Time>,
     /// How long the result has to last before it counts as confirmed.
     pub(crate) settling_time: Duration,
 }
 
 impl Sample {
-    /// The result of an indicator that has no separate runs. `passes` is `None` if it is unknown.
+    /// Creates the result of an indicator that is a lasting state, such as a reachable gateway, and
+    /// not a check with separate runs. `passes` is `None` if the state is unknown. The result
+    /// counts as confirmed when it has lasted for `settling_time`.
     pub(crate) fn continuous(
         indicator: Indicator,
         passes: Option<bool>,
@@ -98,7 +111,8 @@ impl Sample {
         }
     }
 
-    /// The result of a service or a check. `None` for the other indicators.
+    /// Reads the present result of an indicator that is a service or a `[[check]]`. `None` for the
+    /// other kinds of indicators, and for an unknown id.
     fn of_runs(indicator: Indicator, services: &Services) -> Option<Self> {
         let (result, confirmed_at, settling_time) = match indicator {
             Indicator::Service(id) => {
@@ -125,11 +139,14 @@ impl Sample {
 struct Entry {
     sample: Sample,
     since: Time,
-    /// When this node last ordered a run.
+    /// When this node last ordered an extra run of the check, or of the service's health checks, to
+    /// compare the result with another node's.
     requested_at: Time,
-    /// When this node repeats that run.
+    /// When this node orders the next extra health checks of the service, while it repeats them
+    /// because another node has a different result.
     repeats_at: Option<Time>,
-    /// See [`Streak::is_unsteady`]. It is kept up to date only while the result is advertised.
+    /// The indicator is a service that has had a failed or late health check lately; see
+    /// [`IndicatorStreak::is_unsteady`]. It is kept up to date only while the result is advertised.
     is_unsteady: bool,
 }
 
@@ -145,7 +162,9 @@ impl Entry {
         )
     }
 
-    /// Whether other nodes would be wrong to assume that this indicator is no disadvantage here.
+    /// Whether this node has to advertise the indicator's result on its own account: it fails, or
+    /// it is a service or check without a verdict. Other nodes assume that a result that isn't
+    /// advertised is no disadvantage.
     fn is_unusual(&self) -> bool {
         match self.sample.result.verdict {
             Verdict::Up => false,
@@ -155,19 +174,23 @@ impl Entry {
     }
 }
 
-/// The results of all indicators of this node's VIPs.
+/// This node's results of all indicators of its VIPs: the checks, services, gateways, listeners and
+/// ports by which the policy compares the nodes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IndicatorResults {
     entries: BTreeMap<IndicatorId, Entry>,
-    /// The indicators that fail on this node or on another one, sorted.
+    /// The sorted ids of the indicators whose results this node advertises: those that fail on any
+    /// running node, and the services and checks that have no verdict here.
     advertised: Vec<IndicatorId>,
-    /// The last reports without their ages, each with whether the requested run has ended.
+    /// The advertised results at the last update, without their ages, each with whether the extra
+    /// run that this node has ordered has ended. A change causes an advertisement at once.
     summary: Vec<(IndicatorReport, bool)>,
     has_changed: bool,
 }
 
 impl IndicatorResults {
-    /// Replaces the list of indicators. Known ones keep their results.
+    /// Replaces the list of indicators (checks, services, gateways and so on) whose results are
+    /// stored. Those that were in the list before keep their results.
     pub(crate) fn set_indicators(
         &mut self,
         indicators: impl Iterator<Item = Indicator>,
@@ -244,7 +267,8 @@ impl IndicatorResults {
         self.advertised = selected.map(|(id, _)| *id).take(MAX_REPORTS).collect();
     }
 
-    /// Runs an indicator once when another node has got a different result since this node's latest run.
+    /// Orders one extra run of each check or service on which another node has got a different
+    /// result since this node's latest run. That run shows whether the fault is shared.
     fn request_runs(
         &mut self,
         services: &Services,
@@ -286,8 +310,8 @@ impl IndicatorResults {
         }
     }
 
-    /// Checks the backends of a service again and again during the [`REPETITION_TIME`] of a new
-    /// difference.
+    /// Repeats the health checks of a service for [`REPETITION_TIME`] after it has begun to fail on
+    /// one node while it passes on another. That filters out backends that fail at random.
     fn repeat_runs(
         &mut self,
         services: &Services,
@@ -325,7 +349,8 @@ impl IndicatorResults {
         }
     }
 
-    /// See [`Extension::unsteady_services`](crate::Extension::unsteady_services).
+    /// The advertised services that have had a failed or late health check on this node in the last
+    /// five minutes; see [`Extension::unsteady_services`](crate::Extension::unsteady_services).
     pub(crate) fn unsteady_services(&self) -> Vec<IndicatorId> {
         let unsteady = self.advertised_entries().filter(|entry| entry.is_unsteady);
         unsteady.map(|entry| entry.sample.indicator.id()).collect()
@@ -335,12 +360,15 @@ impl IndicatorResults {
         self.advertised.iter().map(|id| &self.entries[id])
     }
 
-    /// The indicators that fail on some node. In all others the nodes are equal.
+    /// The ids of the indicators (checks, services and so on) whose results this node advertises:
+    /// those that fail on some node, or have no verdict here yet. Only these can make this node
+    /// better or worse than another.
     pub(crate) fn advertised(&self) -> &[IndicatorId] {
         &self.advertised
     }
 
-    /// This node's result. It is unknown for an indicator that no VIP has.
+    /// This node's result of an indicator (a check, a service and so on), and since when it has had
+    /// it. The result is unknown for an indicator that no VIP has.
     pub(crate) fn get(&self, id: IndicatorId, now: Time) -> Streak {
         let Some(entry) = self.entries.get(&id) else {
             return Streak::default();
@@ -354,13 +382,14 @@ impl IndicatorResults {
         }
     }
 
-    /// The results for this node's advertisement.
+    /// The results of indicators (checks, services and so on) for this node's advertisement, each
+    /// with its age in microseconds.
     pub(crate) fn reports(&self, now: Time) -> impl Iterator<Item = IndicatorReport> {
         let age = move |at| u32::try_from(now.since(at).as_micros()).unwrap_or(u32::MAX);
         self.advertised.iter().map(move |id| {
             let streak = self.get(*id, now);
-            // This node has ordered another run, so the latest one is too early for a proof. The delay
-            // of the message must not make it look late enough.
+            // This node has ordered another run, so the latest one is too early for a proof. The
+            // delay of the message must not make it look late enough.
             let is_too_early = streak.confirmed_at < Some(self.entries[id].requested_at);
             let margin = if is_too_early {
                 MESSAGE_DELAY
@@ -377,7 +406,8 @@ impl IndicatorResults {
         })
     }
 
-    /// When each advertised result counts as confirmed at the earliest, and when its run is repeated.
+    /// The times at which the advertised results need a decision without an input: when each has
+    /// lasted long enough to count as confirmed, and when a service's health checks are repeated.
     pub(super) fn deadlines(&self) -> impl Iterator<Item = Time> {
         let repetitions = self.advertised_entries().filter_map(|one| one.repeats_at);
         self.advertised_entries()

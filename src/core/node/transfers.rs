@@ -29,12 +29,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct TransferWait {
     /// The latest state of the bulk syncs; `None` without a service that the kernel forwards.
     transfers: Option<Transfers>,
-    /// The members whose bulk sync with this node is incomplete in either direction.
+    /// The addresses of the members whose bulk sync of forwarded connections with this node is
+    /// incomplete in either direction.
     pending: BTreeSet<IpAddr>,
-    /// When this node stops waiting for the `pending` members; `None` if it has stopped.
+    /// When this node stops waiting for the incomplete bulk syncs, unless one makes progress;
+    /// `None` if it doesn't wait.
     ends_at: Option<Time>,
-    /// The `pending` members for which this node has stopped waiting. Progress of other members'
-    /// syncs doesn't make it wait for these again.
+    /// The members whose bulk sync has stalled, so that this node has stopped waiting for it.
+    /// Progress of other members' syncs doesn't make it wait for these again.
     given_up: BTreeSet<IpAddr>,
 }
 
@@ -73,7 +75,8 @@ impl TransferWait {
         self.pending = pending;
     }
 
-    /// Whether this node still waits for the forwarded connections of a holder.
+    /// Whether this node still waits for the bulk sync of the kernel-forwarded connections of a
+    /// node that holds a VIP.
     pub(crate) fn is_receiving(&self, members: &Members, now: Time) -> bool {
         let Some(transfers) = &self.transfers else {
             return false;

@@ -1,7 +1,8 @@
-//! Path checks: a node connects to a service as a client does.
+//! The types of the path checks. In a path check a node connects to a service as a client does, to
+//! find out whether clients get through to a VIP, another node or a backend.
 //!
-//! `control/path_plan.rs` chooses the checks, the driver runs them, and `results` derives what their
-//! outcomes mean.
+//! `control/path_plan.rs` chooses the checks, the driver runs them, and `results` derives what
+//! their outcomes mean.
 
 mod results;
 
@@ -29,16 +30,19 @@ pub(crate) const VIP_INTERVAL: Duration = Duration::from_millis(1200);
 /// long as this key stays the same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Path {
-    /// How the packets get to the destination.
+    /// How the packets of the path check get to the destination, for example through a VIP or to a
+    /// node's own address.
     pub way: Way,
-    /// The service, or `None` for one of the VIP's `local_ports`.
+    /// The service whose port the path check tests, or `None` for one of the VIP's `local_ports`,
+    /// at which another program listens.
     pub service: Option<ServiceId>,
-    /// The destination.
+    /// The address and port to which the path check connects.
     pub address: SocketAddr,
 }
 
 impl Path {
-    /// The member whose firewall and proxy the check passes.
+    /// The member whose firewall and proxy the path check tests. `None` if the check goes to a
+    /// backend, or if a router chooses the node.
     pub(crate) fn member(&self) -> Option<MemberId> {
         match self.way {
             Way::Vip {
@@ -51,13 +55,14 @@ impl Path {
         }
     }
 
-    /// Whether a failure counts only if another node has the port open. Otherwise a firewall may
-    /// admit only clients. At a VIP the clients show that.
+    /// Whether the path check goes to a node's own address, and not to a VIP or a backend. Its
+    /// failure then counts only if another node has the port open, because a firewall may admit
+    /// that port only for clients or only at the VIP.
     fn needs_comparison(&self) -> bool {
         matches!(self.way, Way::Node { .. })
     }
 
-    /// The id of the checked port.
+    /// The id under which the nodes advertise results about the port that this path check tests.
     pub(crate) fn port(&self) -> PortId {
         match self.way {
             Way::Node {
@@ -76,55 +81,60 @@ pub fn own_port(service: Option<ServiceId>, address: SocketAddr) -> PortId {
     PortId::new(service.unwrap_or_default(), wildcard(address))
 }
 
-/// How the packets of a check get to their destination.
+/// How the packets of a path check (a test connection) get to their destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(
     missing_docs,
     reason = "the description of a variant covers its obvious fields"
 )]
 pub enum Way {
-    /// Through a VIP to its holder, during one hold. `leader` is the first VIP of the VIP's group.
+    /// The path check goes through a VIP to its holder. `holder` includes the term, so that a
+    /// result counts only for one hold. `leader` is the first VIP of the VIP's group.
     Vip {
         vip: VipId,
         leader: VipId,
         holder: Holder,
     },
-    /// To a node's own address. `round` increases when checks through a VIP fail, which discards
-    /// the earlier results. `is_only_at_vip`: the service doesn't listen there, so the check shows only
-    /// whether the firewall admits its port.
+    /// The path check goes to a member's own address. `restart_count` increases when checks through
+    /// a VIP begin to fail, which discards the earlier results. With `is_only_at_vip` the service
+    /// doesn't listen at that address, so the check shows only whether the firewall admits its
+    /// port.
     Node {
         member: MemberId,
         round: u64,
         is_only_at_vip: bool,
     },
-    /// Through a VIP to the next node of its ring. If the VIP `is_routed`, the packets use a tunnel
+    /// The path check goes through a VIP to `member`, the node to which this one passes on the
+    /// VIP's packets (the next one in its ring). If the VIP `is_routed`, the packets use a tunnel
     /// between the nodes, which new clients don't use.
     Ring {
         vip: VipId,
         member: MemberId,
         is_routed: bool,
     },
-    /// Through the router to a routed VIP with `active = "all"`. The router chooses the node that
-    /// answers.
+    /// The path check goes through the router to a routed VIP with `active = "all"`. The router
+    /// chooses the node that answers.
     Router { vip: VipId },
-    /// To a backend, with a VIP as the source address.
+    /// The path check goes to a backend of a kernel-forwarded service, with an address of the VIP
+    /// as its source.
     Backend { vip: VipId, source: IpAddr },
 }
 
-/// A path check that the driver repeats at an interval.
+/// A path check: a test connection, like that of a client, that the daemon repeats at an interval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    /// What the check tests.
+    /// The destination that the path check tests, and the way there.
     pub path: Path,
     /// The address from which the check connects.
     pub source: Source,
     /// The backends behind the destination, if the kernel forwards its connections.
     pub backends: Vec<SocketAddr>,
-    /// The time until the first check.
+    /// The time until the first run of the path check.
     pub delay: Duration,
-    /// The time between two checks.
+    /// The time between two runs of the path check.
     pub interval: Duration,
-    /// What the checked node reports about the port. A change repeats the check at once.
+    /// The state that the checked node reports for its listener at the port, such as missing or
+    /// full. `None` if it reports nothing unusual. A change repeats the check at once.
     pub listener: Option<ListenerState>,
 }
 
@@ -133,33 +143,37 @@ pub struct Check {
 pub enum Source {
     /// The kernel chooses the source address.
     Any,
-    /// An address of a VIP that this node holds.
+    /// The path check connects from this address of a VIP that this node holds.
     Vip(IpAddr),
-    /// One of this node's own addresses. This node has the VIP too, so the check is sent to the
-    /// next node of the ring instead of being delivered locally.
+    /// The path check connects from this own address of the node. The node has the checked VIP too,
+    /// so the packets are sent to the next node of the VIP's ring instead of being delivered
+    /// locally.
     ToNextNode(IpAddr),
-    /// One of this node's own addresses. This node has the VIP too, so the check is sent to the
-    /// default gateway instead of being delivered locally.
+    /// The path check connects from this own address of the node. The node has the checked VIP too,
+    /// so the packets are sent to the default gateway instead of being delivered locally.
     ToRouter(IpAddr),
 }
 
 /// The result of a path check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The address has answered.
+    /// The destination of the path check has answered.
     Works,
-    /// The address answers, but not for all backends behind it, or not every time.
+    /// The destination of the path check answers, but not for all backends behind it, or not every
+    /// time.
     Lossy,
-    /// The address has not answered, for this reason.
+    /// The destination of the path check has not answered, for this reason.
     Fails(FailureKind),
     /// The check fails, but doesn't count, because a firewall probably blocks only the check.
     /// Either real clients are served on that port, or the port is closed at every node's own
     /// address.
     Blocked {
-        /// The first of these two reasons applies.
+        /// True if the failure doesn't count because real clients are served on the port. False if
+        /// it doesn't count because the port is closed at every node's own address.
         are_clients_seen: bool,
     },
-    /// The check fails, but doesn't count, because the port is [full](ListenerState::Full).
+    /// The path check fails, but that doesn't count against the checked node, because it reports
+    /// the port's accept queue as [full](ListenerState::Full).
     Full,
     /// Neither the address nor one of the backends behind it has answered. So the backends are at
     /// fault, and the path may work.
@@ -169,8 +183,8 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Whether clients may be served. That includes `Lossy`, because a backend that has just died
-    /// causes the same loss.
+    /// Whether clients may be served on the checked path, given this result. That includes `Lossy`,
+    /// because a backend that has just died causes the same loss.
     fn is_working(self) -> bool {
         matches!(
             self,
@@ -182,18 +196,22 @@ impl Outcome {
 /// The facts about this machine's network that the path checks need. The driver reports them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
-    /// For each address of a VIP with a ring: the own address from which this node can check it,
-    /// and whether this node has a default route for it.
+    /// For each address of a VIP whose packets the nodes pass on to each other: the own address
+    /// from which this node can run path checks of it, and whether this node has a default route
+    /// for it.
     pub sources: BTreeMap<IpAddr, (IpAddr, bool)>,
-    /// The addresses of VIPs with `active = "all"` for whose clients this machine has no default route.
+    /// The addresses of VIPs with `active = "all"` for whose clients this machine has no default
+    /// route.
     pub without_default_route: BTreeSet<IpAddr>,
     /// The VIPs with a port at which new clients have to wait on this node.
     pub full_vips: BTreeSet<VipId>,
-    /// The conntrack table is full, so this node's own kernel drops the checks.
+    /// The conntrack table is full, so this node's own kernel drops the packets of its path checks.
     pub is_table_full: bool,
-    /// See [`Extension::listeners`](crate::Extension::listeners).
+    /// This node's ports of services and local programs that are in an unusual state, such as
+    /// without a listener; see [`Extension::listeners`](crate::Extension::listeners).
     pub listeners: Listeners,
-    /// See [`Extension::other_address`](crate::Extension::other_address).
+    /// An own address of this node in a VIP's network, of the IP version that the cluster's
+    /// messages don't use; see [`Extension::other_address`](crate::Extension::other_address).
     pub other_address: Option<IpAddr>,
 }
 
@@ -203,15 +221,18 @@ pub struct Clients {
     /// The number of the proxy's connections and UDP sessions since the start.
     pub total: u64,
     /// The ports to which clients on other machines have connected since the last report. Filled
-    /// only while [`Paths::watches_clients`].
+    /// only while [`Paths::needs_served_ports_report`] is true.
     pub served: BTreeSet<PortId>,
-    /// How long ago a client on another machine, new or old, was served at any port of an address.
-    /// Filled only for [`Core::silent_addresses`](crate::Core::silent_addresses).
+    /// How long ago this node served a client from another machine at any port of an address, on a
+    /// new or an old connection. Filled only for the addresses at which no path check gets an
+    /// answer: [`Core::unreachable_held_addresses`](crate::Core::unreachable_held_addresses).
     pub last_served: BTreeMap<IpAddr, Duration>,
 }
 
 impl PathCheckSettings {
-    /// The checked ports at a node's own address. The kernel forwards path checks there, too.
+    /// The addresses that path checks of this service connect to at a node's own address `ip`. The
+    /// ports of a kernel-forwarded service are included, because the kernel forwards path checks
+    /// there, too.
     pub(crate) fn at_node(&self, ip: IpAddr) -> impl Iterator<Item = SocketAddr> {
         let forwarded = self
             .listen
@@ -228,8 +249,9 @@ impl PathCheckSettings {
         !self.is_forwarded && !self.listeners.contains(&wildcard(address))
     }
 
-    /// The checked ports of the service on the first IPv4 and the first IPv6 address at which a VIP
-    /// has it.
+    /// The addresses that path checks of this service connect to at a VIP with the addresses `vip`.
+    /// They are the service's first ports at the first IPv4 and the first IPv6 address at which it
+    /// accepts clients.
     pub fn frontends(&self, vip: &[IpAddr]) -> impl Iterator<Item = SocketAddr> {
         [true, false].into_iter().flat_map(move |is_ipv4| {
             let mut ips = vip.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
@@ -241,7 +263,8 @@ impl PathCheckSettings {
     }
 }
 
-/// The ports at which `listeners` accept clients of `ip`.
+/// The socket addresses at `ip` that `listeners` accept clients on: one for each listener that is
+/// bound to `ip`, or to the wildcard address of its IP version.
 pub fn addresses_at(ip: IpAddr, listeners: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
     let has_ip = move |at: &&SocketAddr| {
         let exact = SocketAddr::new(ip, at.port());

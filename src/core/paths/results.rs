@@ -15,48 +15,52 @@ use crate::model::{
 /// time. The node is busy while it holds more than this time. It holds three times that at most.
 const BUSY_TIME: Duration = Duration::from_secs(5);
 
-/// How long a candidate waits for another node to begin checking its ports. After that it stops
-/// advertising that it awaits a check.
+/// How long a node that may hold a VIP waits for another node to begin the path checks of its
+/// ports. After that it stops advertising that it awaits a check.
 const CHECKER_TIME: Duration = Duration::from_secs(3);
 
-/// The most failed checks and closed ports that an advertisement lists.
+/// The most failed path checks, and the most closed ports of one node, that an advertisement lists.
 const MOST_FINDINGS: usize = 32;
 
 /// The facts about this node that the evaluation of path checks depends on.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct OwnRole {
     pub(crate) me: MemberId,
-    /// The node is eligible for a VIP.
+    /// This node may hold at least one VIP.
     pub(crate) is_eligible: bool,
-    /// The node has a port that another node can check.
+    /// This node has a port that the path checks of another node can connect to.
     pub(crate) is_measurable: bool,
-    /// A checked service has `forward = "kernel"`.
+    /// At least one service with path checks has `forward = "kernel"`.
     pub(crate) has_forwarded_services: bool,
 }
 
-/// The combined results of this node's checks through one VIP, or through all VIPs of a group.
+/// The combined results of this node's path checks (test connections) of one holder, through one
+/// VIP or through all VIPs of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HoldResult {
     pub(crate) hold: Holder,
     pub(crate) verdict: Verdict,
-    /// A port answers.
+    /// At least one checked port of the holder answers.
     pub(crate) has_open_port: bool,
-    /// A port answers, is full, or has clients.
+    /// The holder may be serving clients: at least one checked port answers, has a full accept
+    /// queue, or has real clients although its check fails.
     pub(crate) may_serve: bool,
 }
 
 #[derive(Debug, Clone)]
 struct Entry {
-    /// Identifies the check in the driver's results.
+    /// The number by which the driver refers to this path check when it reports a result.
     number: u64,
     check: Check,
     outcome: Option<Outcome>,
-    /// Set to [`Outcome::Blocked`] while a failure of this check doesn't count.
+    /// Set to [`Outcome::Blocked`] while a failure of this path check doesn't count, because a
+    /// firewall probably blocks only the check and not the clients.
     blocked: Option<Outcome>,
 }
 
 impl Entry {
-    /// Stores a result, with regard to what the checked node reports about the port.
+    /// Stores the result of a path check, corrected by what the checked node reports about the
+    /// port. For example, a failure at a full accept queue is stored as `Outcome::Full`.
     fn record(&mut self, outcome: Outcome) {
         let is_own_address = matches!(self.check.path.way, Way::Node { .. });
         // A port that was closed before stays so. Otherwise a client who fills it would make this
@@ -65,8 +69,8 @@ impl Entry {
         self.outcome = Some(match (outcome, self.check.listener, is_own_address) {
             (Outcome::Fails(_), Some(ListenerState::Full), _) if stays_closed => outcome,
             (Outcome::Fails(_) | Outcome::Lossy, Some(ListenerState::Full), _) => Outcome::Full,
-            // At an own address only the firewall is tested, and a refusal has passed it. Listeners and
-            // backends have tests of their own.
+            // At an own address only the firewall is tested, and a refusal has passed it. Listeners
+            // and backends have tests of their own.
             (
                 Outcome::Fails(FailureKind::Refused),
                 Some(ListenerState::OnlyAtVip | ListenerState::Missing),
@@ -89,7 +93,8 @@ impl Entry {
     }
 }
 
-/// This node's path checks and their latest results.
+/// This node's path checks (test connections to VIPs, other nodes and backends), their latest
+/// results, and what the node advertises because of them.
 #[derive(Debug, Clone, Default)]
 pub struct Paths {
     entries: BTreeMap<Path, Entry>,
@@ -101,14 +106,17 @@ pub struct Paths {
     pub(crate) findings: Findings,
     /// The ports of this node at which other nodes' checks through a VIP fail.
     failing_ports: BTreeSet<PortId>,
-    /// Since when this node is eligible, and no other one checks its ports. The wait of
-    /// [`CHECKER_TIME`] begins then.
+    /// Since when this node may hold a VIP while no other node runs path checks of its ports. The
+    /// wait of [`CHECKER_TIME`] begins then.
     unchecked_since: Option<Time>,
-    /// [`Clients::total`] of the last report.
+    /// The number of client connections since the start ([`Clients::total`]) in the proxy's last
+    /// report.
     total_clients: u64,
-    /// When a client was last served at each address, while checks of this node fail.
+    /// When this node last served a client at each address of a VIP. It is kept only while other
+    /// nodes' path checks of this node fail.
     served_at: BTreeMap<IpAddr, Time>,
-    /// When the token bucket of [`BUSY_TIME`] will be empty.
+    /// When the token bucket that measures this node's rate of clients will be empty. The node
+    /// counts as busy while that is more than [`BUSY_TIME`] ahead.
     paid_until: Time,
 }
 
@@ -120,8 +128,10 @@ impl Paths {
             .filter_map(|(path, entry)| Some((path, entry.counted_outcome()?)))
     }
 
-    /// The [blocked](Outcome::Blocked) checks that a rule in a firewall would repair, each with whether
-    /// clients are seen there. A forward chain may rightly admit only the clients of a VIP.
+    /// The paths whose checks are [blocked](Outcome::Blocked), and which a rule in a firewall would
+    /// repair. The flag is true if real clients are served on the port. Checks of kernel-forwarded
+    /// services are left out, because a forward chain may rightly admit only the clients of a VIP.
+    /// So are those of ports that listen only at a VIP.
     pub fn blocked(&self) -> impl Iterator<Item = (&Path, bool)> {
         self.entries.iter().filter_map(|(path, entry)| {
             let Outcome::Blocked { are_clients_seen } = entry.counted_outcome()? else {
@@ -149,7 +159,7 @@ impl Paths {
         }
     }
 
-    /// Whether other nodes' checks of one of this node's ports fail.
+    /// Whether the path checks (test connections) of other nodes fail at this port of this node.
     pub fn is_failing(&self, port: PortId) -> bool {
         self.failing_ports.contains(&port)
             || self
@@ -159,7 +169,8 @@ impl Paths {
                 .is_some_and(|closed| closed.contains(&port))
     }
 
-    /// Whether checks through a VIP fail at one of this node's ports, and no client has arrived there.
+    /// Whether other nodes' path checks through a VIP fail at this port of this node, and no real
+    /// client has arrived there since.
     pub(crate) fn fails_without_clients(&self, port: PortId) -> bool {
         self.failing_ports.contains(&port) && !self.abilities.served_ports.contains(&port)
     }
@@ -173,7 +184,8 @@ impl Paths {
             .copied()
     }
 
-    /// The failing checks through VIPs of all nodes, each as the checked node and the port.
+    /// The failing path checks through VIPs that this node or a responsive member runs, each as the
+    /// checked node and the port.
     pub(crate) fn failed_checks<'a>(
         &'a self,
         members: &'a Members,
@@ -199,8 +211,8 @@ impl Paths {
         states.any(|(at, state)| (at.port(), *state) == (port, ListenerState::OnlyAtVip))
     }
 
-    /// Records the report about the clients. Returns whether this node's advertisement
-    /// changes.
+    /// Records the proxy's report about its clients: their number, and the ports and addresses at
+    /// which they were served. Returns whether this node's advertisement changes.
     pub(crate) fn record_clients(&mut self, clients: &Clients, now: Time) -> bool {
         let new =
             u32::try_from(clients.total.saturating_sub(self.total_clients)).unwrap_or(u32::MAX);
@@ -239,7 +251,8 @@ impl Paths {
                 known => {
                     self.last_number += 1;
                     let outcome = known.and_then(|entry| entry.outcome);
-                    // The excuse may have ended, and must not look like an open port then.
+                    // The accept queue may no longer be full. The old result would then make a
+                    // failing port look open.
                     let outcome = outcome.filter(|outcome| *outcome != Outcome::Full);
                     let mut entry = Entry {
                         number: self.last_number,
@@ -276,8 +289,8 @@ impl Paths {
             let mut nodes = others.chain([(own.me, &self.abilities)]);
             let are_clients_seen = !path.needs_comparison();
             let is_blocked = if are_clients_seen {
-                // The clients of any node show that this check is blind. Otherwise a node that happens to
-                // get none would lose its share, and so never get one.
+                // The clients of any node show that only the check is blocked. Otherwise a node
+                // that happens to get none would lose its share, and so never get one.
                 entry.check.listener != Some(ListenerState::Missing)
                     && nodes.any(|(_, node)| node.served_ports.contains(&port))
             } else {
@@ -295,7 +308,8 @@ impl Paths {
         (&self.abilities, &self.findings) != (&before.0, &before.1)
     }
 
-    /// Updates this node's `abilities` from what other nodes' path checks have found out about it.
+    /// Updates what this node advertises about its own ports (`abilities`), such as which of them
+    /// are closed, from the results of other nodes' path checks.
     fn update_abilities(&mut self, own: OwnRole, members: &Members, now: Time) {
         let OwnRole {
             me,
@@ -395,7 +409,8 @@ impl Paths {
         }
     }
 
-    /// The results for each checked VIP. The VIPs of a group share one, under the id of their leader.
+    /// The combined result of this node's path checks through each VIP to its holder. The VIPs of a
+    /// group share one result, under the id of the group's first VIP (its leader).
     pub(crate) fn results_of_holds(&self, own: OwnRole) -> BTreeMap<VipId, HoldResult> {
         let mut incomplete = BTreeSet::new();
         let mut holds = BTreeMap::<_, (_, Vec<_>)>::new();

@@ -9,16 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::{MemberId, Time};
 
-/// After this many losses a node still gets the VIP back without a delay.
+/// How often a node may lose a VIP before the failback to it is delayed.
 const FREE_LOSSES: u32 = 3;
 const FIRST_DELAY: Duration = Duration::from_secs(30);
-/// The first delay after a hand-over to a node that didn't take the VIP.
+/// The delay before a holder offers the VIP again to a node that didn't take it. It doubles with
+/// each further offer.
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 const LONGEST_DELAY: Duration = Duration::from_secs(600);
-/// After this time without a loss, a node's count starts again.
+/// The count of a node's losses of a VIP is removed after this time without a further one.
 const RESET_AFTER: Duration = Duration::from_secs(2 * 600);
 
-/// The recent losses of one VIP.
+/// How often each node has lost one VIP lately. The counts delay the failback to a flapping node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct BackOff {
@@ -30,16 +31,17 @@ pub(super) struct BackOff {
 #[serde(default)]
 struct Losses {
     count: u32,
-    /// This node's hand-overs to the member since that has last held the VIP.
+    /// How often this node has handed the VIP to the member since the member last held it.
     offers: u32,
-    /// How often this node has escaped to the member since that was marked.
+    /// How often this node, as a failing holder, has handed the VIP to the member although the
+    /// member's ports had failed the path checks during its last hold.
     tries: u32,
     latest: Time,
 }
 
 impl BackOff {
-    /// Records the present holder. A new one means a loss for the one before, unless an operator
-    /// has ordered the move.
+    /// Records the VIP's present holder. If it has changed, the previous holder has lost the VIP
+    /// once more, unless an operator has ordered the move (`is_ordered`).
     pub(super) fn record_holder(&mut self, holder: MemberId, is_ordered: bool, now: Time) {
         let Some(before) = self.last_holder.replace(holder) else {
             return;
@@ -55,8 +57,8 @@ impl BackOff {
         losses.latest = now;
     }
 
-    /// Records that this holder offers the VIP to a member. If that doesn't take the VIP, the next
-    /// offer waits.
+    /// Records that this holder offers the VIP to the member `to`. If that member doesn't take the
+    /// VIP, the next offer to it is delayed.
     pub(super) fn record_hand_over(&mut self, to: MemberId, now: Time) {
         let losses = self.losses.entry(to).or_default();
         losses.offers = losses.offers.saturating_add(1);
@@ -68,13 +70,15 @@ impl BackOff {
         self.last_holder
     }
 
-    /// Records that this holder escapes to a marked member.
+    /// Records that this failing holder hands the VIP to `member`, although that member's ports
+    /// failed the path checks during its last hold. The next such try is delayed.
     pub(super) fn record_try(&mut self, member: MemberId) {
         let losses = self.losses.entry(member).or_default();
         losses.tries = losses.tries.saturating_add(1);
     }
 
-    /// Ends the count of tries for the members whose mark has ended.
+    /// Resets the count of tries for each member that `has_no_mark` selects. These are the members
+    /// whose failed path checks from an earlier hold no longer count.
     pub(super) fn end_tries(&mut self, has_no_mark: impl Fn(MemberId) -> bool) {
         for (id, losses) in &mut self.losses {
             if has_no_mark(*id) {
@@ -83,8 +87,9 @@ impl BackOff {
         }
     }
 
-    /// When this holder may escape to a marked member. That gets one try at once. The next try waits
-    /// for the back-off: 30 s after the member has lost the VIP, and twice as long each time.
+    /// The earliest time at which this failing holder may hand the VIP to `member`, whose ports
+    /// failed the path checks during its last hold. The first try happens at once. The second waits
+    /// for 30 s after the member has lost the VIP, and each further one twice as long.
     pub(super) fn next_try(&self, member: MemberId) -> Time {
         match self.losses.get(&member) {
             Some(losses) if losses.tries > 0 => losses.latest + doubled(FIRST_DELAY, losses.tries),
@@ -92,13 +97,14 @@ impl BackOff {
         }
     }
 
-    /// Removes old counts, and those of all members except the ones that `keep` selects.
+    /// Removes the counts of lost VIPs that haven't changed for 20 minutes, and those of the
+    /// members for which `keep` is false.
     pub(super) fn retain(&mut self, keep: impl Fn(MemberId) -> bool, now: Time) {
         self.losses
             .retain(|id, losses| now < losses.latest + RESET_AFTER && keep(*id));
     }
 
-    /// When the next count ends.
+    /// When the next member's count of losses expires. `None` if there is no count.
     pub(super) fn deadline(&self) -> Option<Time> {
         let all = self.losses.values();
         all.map(|losses| losses.latest + RESET_AFTER).min()
@@ -111,29 +117,32 @@ impl BackOff {
         after_losses.max(doubled(FIRST_RETRY, losses.offers))
     }
 
-    /// When a speculative move may go to a member again.
+    /// The earliest time at which a holder whose ports don't answer may try `member` as the next
+    /// holder (a speculative move).
     ///
-    /// A marked member is tried again after the round and then its back-off, 30 s at least. `round`
-    /// is how long the speculative moves to all other nodes take. The back-off follows that time, so
-    /// that a program which needs more than the grace can start on the last node.
+    /// A member whose own ports failed during its last hold (`is_marked`) waits for
+    /// `time_for_others` and then for its back-off, 30 s at least. `time_for_others` is how long
+    /// the speculative moves to all other nodes take. The back-off follows that time, so that a
+    /// program which needs more than the grace period can start on the last node.
     pub(super) fn next_speculative_move(
         &self,
         member: MemberId,
         is_marked: bool,
-        round: Duration,
+        time_for_others: Duration,
     ) -> Time {
         let Some(losses) = self.losses.get(&member) else {
             return Time::ZERO;
         };
         if is_marked {
-            losses.latest + round + self.delay(member).max(FIRST_DELAY)
+            losses.latest + time_for_others + self.delay(member).max(FIRST_DELAY)
         } else {
             losses.latest + doubled(FIRST_RETRY, losses.offers)
         }
     }
 }
 
-/// Zero at step 0, `first` at step 1, and twice as long at each further one.
+/// An exponential delay: zero at step 0, `first` at step 1, and twice as long at each further step,
+/// up to 10 minutes.
 fn doubled(first: Duration, step: u32) -> Duration {
     let factor = (1 << step.min(16)) / 2;
     (first * factor).min(LONGEST_DELAY)

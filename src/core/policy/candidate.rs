@@ -27,10 +27,12 @@ use crate::model::{
 };
 use crate::node::{Context, Sample};
 
-/// How long after a `move` a hand-over counts as ordered. A later one is an ordinary return.
+/// How long after an operator's `move` the hand-over skips `preempt_delay` and the back-off. A
+/// later hand-over is an ordinary failback.
 const COMMAND_TIME: Duration = Duration::from_secs(10);
 
-/// This node as a candidate for one VIP.
+/// This node as a candidate for one VIP: its eligibility, faults and priority, and the facts from
+/// which they are derived.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub(crate) settings: VipSettings,
@@ -41,21 +43,25 @@ pub(crate) struct Candidate {
     pub(crate) ineligibility: Option<Cause>,
     /// The effective priority, and whether everything tracked with weight 0 is healthy.
     pub(crate) candidacy: Candidacy,
+    /// What this node advertises about its faults, its priority and its readiness to take over.
     pub(crate) fitness: Fitness,
     pub(crate) disadvantage: Disadvantage,
     /// While this node holds the VIP: how each candidate compares with it.
     pub(super) standings: BTreeMap<MemberId, Standing>,
-    /// Some node has held the VIP since this one became eligible.
+    /// Some node has held the VIP since this node became eligible for it.
     has_had_holder: bool,
-    /// The configuration file of the holder, or of the last one.
+    /// The hash of the configuration file of the VIP's holder, or of its last holder if it has
+    /// none.
     file_of_last_holder: Option<[u8; 8]>,
-    /// When the path checks of this node's ports have begun at the latest. An ineligible node has none.
+    /// The time by which the other nodes have begun their path checks of this node's ports. They
+    /// check a node only once it is eligible.
     pub(super) checked_from: Time,
 
     // The following fields are recorded facts.
     /// The state of the VIP's interface; `None` until the guard has reported it.
     pub(crate) link: Option<LinkState>,
-    /// When the link has returned, which proves nothing about the backends yet.
+    /// When the link of the VIP's interface last came up again. The health checks need some time
+    /// after that to show whether the backends are reachable.
     pub(crate) link_returned_at: Option<Time>,
     /// The MAC address of the VIP's interface.
     pub(crate) mac: Mac,
@@ -66,31 +72,38 @@ pub(crate) struct Candidate {
     pub(super) group: Group,
     /// The node to which an operator has moved the VIP.
     pub(super) moved_to: Option<MemberId>,
-    /// The stamp of the operator's latest `move`.
+    /// The stamp that identifies the operator's latest `move` of the VIP. A higher one is a new
+    /// command.
     move_stamp: Option<Stamp>,
-    /// Until when that command replaces the delays of a return.
+    /// Until when a hand-over skips `preempt_delay` and the back-off, because an operator has just
+    /// ordered a `move`.
     pub(super) ordered_until: Time,
     /// The hold-down: until when this node isn't eligible because it could not keep the addresses,
     /// and the cause.
     pub(super) hold_down: Option<(Time, Cause)>,
-    /// When other programs lately removed the address from this node.
+    /// The recent times at which another program removed the VIP's address from this node.
     pub(super) removals: Vec<Time>,
     pub(super) back_off: BackOff,
 }
 
-/// What speaks against this node in the comparisons with all other eligible ones.
+/// The failures that this node has and another eligible node doesn't, for one VIP. A difference is
+/// *proven* when both nodes have confirmed their results.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disadvantage {
-    /// The indicators that are proven to fail here and to pass on another node.
+    /// The checks and other measurements that are confirmed to fail here and to pass on another
+    /// node.
     pub(crate) indicators: Vec<Indicator>,
-    /// Another node is proven to have fewer faults.
+    /// Another eligible node has fewer faults than this one, and both have confirmed that.
     pub(crate) has_more_faults: bool,
-    /// Another node advertises fewer faults.
+    /// Another eligible node with the same configuration advertises fewer faults than this one. The
+    /// difference may be unconfirmed.
     pub(crate) may_have_more_faults: bool,
+    /// This node has a failure that another node doesn't report, and they have yet to confirm that.
     awaits_proof: bool,
 }
 
-/// The state of a VIP's group on this node. A VIP without a group has the default.
+/// This node's combined state for a group of VIPs that have to be held by the same node. A VIP
+/// without a group has the default.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Group {
     /// This node isn't eligible for one of the group's VIPs.
@@ -99,7 +112,8 @@ pub(super) struct Group {
     pub(super) lacks_network: bool,
     /// This node can have only some addresses of one of the group's VIPs.
     pub(super) is_partial: bool,
-    /// See [`Fitness::hidden_faults`].
+    /// How many ports of the group failed the path checks during this node's last hold, although no
+    /// present fault explains that. See [`Fitness::hidden_faults`].
     pub(super) hidden_faults: u8,
     /// The node that holds the group's first VIP, its leader.
     pub(super) holder: Option<MemberId>,
@@ -188,7 +202,9 @@ impl Candidate {
         self.back_off = saved.back_off;
     }
 
-    /// Records the destination of the `move` that is in force, and the stamp of the latest one.
+    /// Records an operator's `move` of the VIP. `to` is the destination, or `None` if no move is in
+    /// force. `stamp` identifies the latest command. For 10 s after a new command, the hand-over
+    /// skips its usual delays.
     pub(crate) fn record_move(
         &mut self,
         to: Option<MemberId>,
@@ -208,8 +224,9 @@ impl Candidate {
         }
     }
 
-    /// This node's results of the VIP's indicators that have no separate runs. `term` is that of this
-    /// node's hold, if it has one.
+    /// Returns this node's present results for the VIP's gateway, default routes, ports and
+    /// listeners. Unlike health checks, these are measured continuously. `term` is the number of
+    /// this node's hold of the VIP; `None` on a backup.
     pub(crate) fn measure(&mut self, term: Option<u32>, context: &Context<'_>) -> Vec<Sample> {
         let vip = &self.settings;
         let mut samples = if self.follows_leader() {
@@ -233,8 +250,8 @@ impl Candidate {
         samples
     }
 
-    /// Derives this node's eligibility and rank, and compares it with the others. Returns an order
-    /// for the guard, if there is one.
+    /// Derives this node's eligibility and rank for the VIP, and compares it with the other nodes.
+    /// May return an order for the guard process to probe a machine on the VIP's network.
     pub(crate) fn update(
         &mut self,
         state: VipState,
@@ -267,7 +284,9 @@ impl Candidate {
         order
     }
 
-    /// Counts a loss for the node that has held the VIP before `holder`, and ends old counts.
+    /// Updates the counts that delay a failback to a flapping node. If `holder` is new, the
+    /// previous holder has lost the VIP once more. The counts of stopped or drained nodes, and old
+    /// counts, end.
     fn update_back_off(&mut self, holder: Option<MemberId>, context: &Context<'_>) {
         let Context { now, members, .. } = *context;
         if let Some(holder) = holder {
@@ -288,12 +307,13 @@ impl Candidate {
         });
     }
 
-    /// The indicators in which this node and a member differ.
+    /// The faults and failed tracked checks of this VIP in which this node and `member` differ.
     pub(super) fn compare(&self, member: &Member, context: &Context<'_>) -> Comparison {
         Comparison::new(&self.settings, &self.indicators, member, context)
     }
 
-    /// Collects what speaks against this node in the comparisons with all other eligible ones.
+    /// Compares this node with each other eligible node, and stores in `disadvantage` the failures
+    /// that this node has and one of them doesn't.
     fn update_disadvantage(&mut self, context: &Context<'_>) {
         let mut found = Disadvantage::default();
         for other in context.members.eligible(self.settings.id, context.now) {
@@ -357,7 +377,8 @@ impl Candidate {
         };
     }
 
-    /// Whether this node ranks lower because its file is older than that of the last holder.
+    /// Whether this node ranks lower because its configuration file is older than that of the VIP's
+    /// last holder.
     fn has_older_file(&self, context: &Context<'_>) -> bool {
         let Context {
             now, members, node, ..
@@ -377,7 +398,8 @@ impl Candidate {
         running.all(|(_, member)| member.advertisement().extension.newest_generation > 0)
     }
 
-    /// How many faults of the VIP this node measures.
+    /// How many faults this node has for the VIP, such as a silent gateway, a closed port, or a
+    /// service without a usable backend.
     fn count_faults(&self, context: &Context<'_>) -> u8 {
         let mut count: u8 = 0;
         for (id, indicator) in self.indicators.failing_anywhere(context) {
@@ -393,7 +415,8 @@ impl Candidate {
         count
     }
 
-    /// What each tracked service and check contributes to this node's candidacy.
+    /// Each service and check that the VIP tracks, with its effect on this node: points for the
+    /// priority, or ineligibility.
     pub(super) fn contributions<'a>(
         &'a self,
         context: &Context<'a>,
@@ -403,8 +426,8 @@ impl Candidate {
         track.map(|&(tracked, weight)| (tracked, contribution(tracked, weight, services)))
     }
 
-    /// This node's priority plus weights, with `points` added. A `move` gives its destination the
-    /// highest configured base priority.
+    /// This node's effective priority if `points` were added to its tracked weights. The
+    /// destination of an operator's `move` starts from the highest base priority of all nodes.
     pub(super) fn priority_with(&self, points: i32, context: &Context<'_>) -> u8 {
         let vip = &self.settings;
         let mut base = vip.base_priority;
@@ -416,8 +439,9 @@ impl Candidate {
         effective_priority(base, self.fitness.points + points)
     }
 
-    /// How many tracked checks don't pass, if that decides about this node's share. A check without a
-    /// result counts, so that a starting node gets no clients before its program runs.
+    /// How many tracked `[[check]]`s don't pass on this node. A node with more than another gets no
+    /// new clients. Always 0 unless the VIP has `active = "all"` and `local_ports`. A check without
+    /// a result counts, so that a starting node gets no clients before its program runs.
     pub(crate) fn count_failed_checks(&self, context: &Context<'_>) -> u8 {
         if !self.settings.spreads_local_ports() {
             return 0;
@@ -454,7 +478,7 @@ impl Candidate {
             && !context.node.services.has_failed_backend()
     }
 
-    /// What the election needs to know of this node.
+    /// This node's eligibility, rank and probe settings, in the form that the VIP's election reads.
     pub(crate) fn own(&self, context: &Context<'_>) -> Own {
         let rank = self.rank(context);
         Own {
@@ -467,7 +491,8 @@ impl Candidate {
         }
     }
 
-    /// This node's place in the order of the eligible nodes.
+    /// This node's rank for the VIP: the key by which the eligible nodes are ordered. A vacant VIP
+    /// goes to the highest one.
     pub(crate) fn rank(&self, context: &Context<'_>) -> Rank {
         let position = match self.settings.preempt_policy.placement {
             Placement::Address => 0,
@@ -516,8 +541,9 @@ impl Candidate {
         self.path.begin_hold(tried_by, &self.indicators, context);
     }
 
-    /// Records that this holder hands the VIP to a node. A missing listener leaves a mark, because a
-    /// backup may be unable to measure it.
+    /// Records that this holder hands the VIP to the node `to`, for the delay of a repeated
+    /// hand-over. It also stores the ports at which only this node lacks a listening program,
+    /// because it may be unable to measure that as a backup.
     pub(crate) fn record_hand_over(&mut self, to: MemberId, context: &Context<'_>) {
         self.back_off.record_hand_over(to, context.now);
         let successor = context.members.advertised(to, self.settings.id);
@@ -536,14 +562,16 @@ impl Candidate {
         self.candidacy.effective_priority
     }
 
-    /// Whether the VIP is in a group that another VIP leads.
+    /// Whether the VIP belongs to a group and isn't its first VIP (the leader), so that it goes
+    /// wherever the leader goes.
     pub(super) fn follows_leader(&self) -> bool {
         self.settings
             .leader
             .is_some_and(|leader| leader != self.settings.id)
     }
 
-    /// The holder of the group's leader, if this VIP follows it.
+    /// The node that has to hold this VIP because it holds the first VIP (the leader) of the VIP's
+    /// group. `None` for the leader itself, without a group, or while the leader has no holder.
     pub(super) fn pinned_to(&self) -> Option<MemberId> {
         if self.follows_leader() {
             self.group.holder
@@ -552,8 +580,8 @@ impl Candidate {
         }
     }
 
-    /// Whether only an input or the [deadline](Self::deadline) can change this candidate, so that
-    /// rounds may skip the VIP.
+    /// Whether only an input or the [deadline](Self::deadline) can change this node's eligibility
+    /// and rank, so that the control loop may skip the VIP until then.
     pub(crate) fn is_stable(&self, context: &Context<'_>) -> bool {
         // A holder that lacks the backends of a required service stays eligible only for a while.
         let mut contributions = self.contributions(context);

@@ -1,4 +1,5 @@
-//! The indicators of one VIP in which this node and another one differ.
+//! The comparison of this node with another one for one VIP: the checks and other measurements
+//! (indicators) that fail on only one of them.
 //!
 //! A failure of this node counts only with a proof that the other one doesn't share it. A failure
 //! of the other node counts at once. So a doubt never moves a VIP.
@@ -12,48 +13,58 @@ use crate::model::{Indicator, Verdict, VipSettings};
 use crate::node::{Context, REPETITION_TIME, Streak};
 use crate::services::CheckResult;
 
-/// How long a service has to fail on this node and pass on an unsteady one.
+/// How long a service has to fail on this node and pass on another before that counts, if the other
+/// node has had failed or late health checks itself in the last five minutes.
 const LASTING_DIFFERENCE: Duration = Duration::from_secs(60);
 
-/// What speaks against one of the two nodes, and not against the other.
+/// The failures that one of two compared nodes has, and the other doesn't.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Failures {
     pub(super) faults: u8,
-    /// A tracked check or service fails.
+    /// A tracked check or service fails on this one of the two nodes, and not on the other.
     pub(super) has_failed_check: bool,
 }
 
+/// The failures in which this node and another one differ, for one VIP. A failure of this node is
+/// *proven* when both nodes have confirmed their different results.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Comparison {
     pub(super) theirs: Failures,
-    /// This node's failures, with or without a proof.
+    /// The failures that only this node has, confirmed or not.
     pub(super) own: Failures,
     pub(super) proven_faults: Vec<Indicator>,
-    /// The tracked checks and services that are proven to fail only on this node.
+    /// The tracked checks and services that are confirmed to fail on this node and to pass on the
+    /// other.
     pub(super) proven_checks: Vec<Indicator>,
-    /// The points that this node's priority lacks for differences without a proof.
+    /// The priority points that this node has lost for differences that aren't confirmed yet. They
+    /// are added back when it compares its priority with the other node's.
     pub(super) unproven_points: i32,
-    /// A run that is due will prove a difference, or end it.
+    /// This node has a failure that the other doesn't report. The next run of that check will
+    /// confirm the difference, or end it.
     pub(super) awaits_run: bool,
-    /// A difference counts only when it has lasted for a minute.
+    /// A service fails only on this node, but the other node has had failed or late checks lately,
+    /// too. The difference counts only when it has lasted for a minute.
     pub(super) awaits_minute: bool,
 }
 
-/// Whether a failure of this node counts against it in the comparison with another node.
+/// How far it is confirmed that a failure of this node doesn't affect another node. Only a
+/// confirmed difference counts against this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Proof {
     /// Both nodes have confirmed their different results.
     Complete,
-    /// A run that is due will prove the difference, or end it.
+    /// The next run of the check will confirm the difference between the two nodes, or end it.
     AwaitsRun,
-    /// The other node is unsteady, and the difference hasn't lasted for a minute yet.
+    /// The other node has had failed or late health checks lately, too. So the difference has to
+    /// last for a minute, which isn't over yet.
     AwaitsMinute,
     /// The other node has no result to compare with.
     Impossible,
 }
 
 impl Proof {
-    /// The state of the proof that only this node fails an indicator.
+    /// How far it is confirmed that `indicator`, a check or other measurement, fails on this node
+    /// and passes on `member`.
     fn of(indicator: Indicator, member: &Member, context: &Context<'_>) -> Self {
         let Context { node, now, .. } = *context;
         let Some(theirs) = Streak::of(member, indicator.id()) else {
@@ -179,18 +190,21 @@ impl Comparison {
         }
     }
 
-    /// Whether a failure of this node has no proof yet, but may get one.
+    /// Whether this node has a failure that the other node doesn't report, and that difference may
+    /// still be confirmed.
     pub(super) fn awaits_proof(&self) -> bool {
         self.awaits_run || self.awaits_minute
     }
 
-    /// An indicator that is proven to fail only on this node. Faults come before tracked checks.
+    /// A check or other measurement that is confirmed to fail on this node and to pass on the
+    /// other. Faults, such as a silent gateway, come before tracked checks.
     pub(super) fn first_proven_failure(&self) -> Option<Indicator> {
         let fault = self.proven_faults.first();
         fault.or(self.proven_checks.first()).copied()
     }
 
-    /// Whether this node is proven to have more faults.
+    /// Whether this node has more faults than the other one. Of this node's faults, only the
+    /// confirmed ones count.
     pub(super) fn has_more_faults(&self) -> bool {
         self.proven_faults.len() > self.theirs.faults.into()
     }

@@ -13,18 +13,20 @@ use crate::model::{
 };
 use crate::node::Context;
 
-/// What the holder of a VIP does.
+/// The holder's decision about its VIP: to keep it, or to hand it over to another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// The holder keeps the VIP. If another node asks for it, this has the reason for the refusal.
+    /// The holder keeps the VIP. If another node would otherwise get it, the value names that node
+    /// and the reason for the refusal.
     Keep(Option<HandOverRefusal>),
-    /// The holder releases the VIP to this successor. `None` if it has to release the VIP, and
-    /// there is no other candidate.
+    /// The holder releases the VIP to this successor, for this cause. The successor is `None` if
+    /// the holder has to release the VIP and there is no other candidate.
     HandOver(Option<MemberId>, Cause),
 }
 
-/// Decides whether this node keeps a VIP that it holds in `term`, and has held for `held_for`.
-/// `rebalance_target` is a node that holds too few VIPs with `placement = "spread"`.
+/// Decides whether this node keeps a VIP or hands it over. The node has held the VIP for
+/// `held_for`, and `term` is the number of that hold. `rebalance_target` is a node that holds too
+/// few VIPs with `placement = "spread"`.
 pub(crate) fn decide(
     own: &Candidate,
     term: u32,
@@ -60,7 +62,7 @@ pub(crate) fn decide(
     choice.keep()
 }
 
-/// The inputs of a holder's choice among the candidates for its VIP.
+/// The inputs from which a VIP's holder decides whether to hand the VIP over, and to which node.
 struct Choice<'a> {
     own: &'a Candidate,
     term: u32,
@@ -69,9 +71,11 @@ struct Choice<'a> {
     context: &'a Context<'a>,
 }
 
-/// The moves, in the order in which the holder considers them.
+/// The kinds of hand-over, in the order in which the holder considers them.
 impl<'a> Choice<'a> {
-    /// A holder that isn't eligible hands the VIP over at once, to the first node.
+    /// Chooses the successor of a holder that is no longer eligible for the VIP. The best candidate
+    /// that can take the VIP gets it at once. Only a drained holder keeps the VIP until its
+    /// successor is able to take it.
     fn resign(&self, cause: Cause) -> Decision {
         // The advertisements can't show yet which nodes receive a new holder.
         let is_new = self.held_for < self.own.settings.advertisement_interval * 2;
@@ -95,7 +99,8 @@ impl<'a> Choice<'a> {
         hand_over(&able.unwrap_or(first), cause)
     }
 
-    /// A VIP of a group goes to the node that holds the group's leader.
+    /// Hands a VIP of a group to the node that holds the group's first VIP (its leader). This node
+    /// keeps the VIP while no other candidate holds the leader, or while that one isn't ready.
     fn follow_leader(&self) -> Decision {
         let Some(leader) = self.best(|other| self.own.pinned_to() == Some(other.id)) else {
             return Decision::Keep(None);
@@ -110,7 +115,9 @@ impl<'a> Choice<'a> {
         hand_over(&leader, Cause::Group)
     }
 
-    /// The *escape*: the holder fails an indicator that a better node passes. No count limits this.
+    /// Decides on an *escape*: a hand-over because a check or other measurement is proven to fail
+    /// on the holder and to pass on a better node. Unlike a failback, an escape isn't delayed by
+    /// the successor's earlier losses of the VIP. `None` if no escape is due.
     fn escape(&self) -> Option<Decision> {
         let Context { node, now, .. } = *self.context;
         let next = self.best(|other| {
@@ -128,7 +135,8 @@ impl<'a> Choice<'a> {
         Some(hand_over(&next, self.cause_of_escape(&next)?))
     }
 
-    /// The cause of an escape to a candidate; `None` if the holder doesn't escape to that one.
+    /// The cause to report if the holder hands the VIP to `other` because of a proven failure of
+    /// its own (an *escape*). `None` if the holder has no such reason to hand it to `other`.
     fn cause_of_escape(&self, other: &Advertising<'_>) -> Option<Cause> {
         match self.own.lead(other.id) {
             Lead::Escape(Some(fault)) => Some(fault),
@@ -138,7 +146,8 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Why the escape to a better candidate doesn't happen now; `None` if it does.
+    /// Why a holder with a proven failure doesn't hand the VIP to the better candidate `other` yet.
+    /// `None` if the hand-over can happen now.
     fn why_escape_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
         let is_marked = other.vip.fitness.hidden_faults > 0;
         if is_marked && self.context.now < self.own.back_off.next_try(other.id) {
@@ -147,11 +156,15 @@ impl<'a> Choice<'a> {
         self.why_not_ready(other)
     }
 
-    /// The end of a *failed try*: this node got the VIP despite its mark, and its path checks fail
-    /// again. The VIP goes back at once to the node that served clients, despite that node's fault.
+    /// Hands the VIP back to the previous holder after a *failed try*: this node got the VIP
+    /// although its ports had failed the path checks in an earlier hold, and they fail again. The
+    /// previous holder gets the VIP despite its own fault, because it can serve clients. `None` if
+    /// that doesn't apply.
     fn end_failed_try(&self) -> Option<Decision> {
         let id = self.own.path.holder_before_failed_try()?;
         let previous = self.best(|other| other.id == id)?;
+        // An address owner would take the VIP back at once, and a previous holder without a working
+        // port would be no better than this node.
         if self.own.priority() == ADDRESS_OWNER || !self.can_serve_clients(&previous) {
             return None;
         }
@@ -161,7 +174,9 @@ impl<'a> Choice<'a> {
         })
     }
 
-    /// Whether a former holder has a checked port without a fault and without a mark, and is no replica.
+    /// Whether the former holder `other` could serve clients again. It needs a path-checked port
+    /// that has no fault there and didn't fail during its last hold. If the VIP follows a primary
+    /// database, it also must not fail a tracked check that this node passes.
     fn can_serve_clients(&self, other: &Advertising<'_>) -> bool {
         let indicators = &self.own.indicators;
         if indicators.follows_primary && self.compare(other).theirs.has_failed_check {
@@ -176,8 +191,9 @@ impl<'a> Choice<'a> {
         faultless.count() > other.vip.fitness.hidden_faults.into()
     }
 
-    /// The *speculative move*: no checked port answers, and no client is served. The VIP goes to a
-    /// node that may work, although nothing shows that.
+    /// Decides on a *speculative move*: no port of this holder answers the path checks and no
+    /// client is served, so the VIP goes to a node that may work, although nothing shows that.
+    /// `None` if no such move is needed, or no node is worth trying.
     fn move_speculatively(&self) -> Option<Decision> {
         let own = self.own;
         if !own
@@ -201,8 +217,9 @@ impl<'a> Choice<'a> {
         Some(hand_over(&next, Cause::PathFailed))
     }
 
-    /// The destination of a speculative move: the first node without a mark, or else the marked one
-    /// that has waited longest.
+    /// The node that gets the VIP when no port of this holder answers (a speculative move). That is
+    /// the best node whose ports didn't fail during its own last hold. If there is none, it is the
+    /// node whose next try has been due for longest.
     fn next_node_to_try(&self) -> Option<Advertising<'a>> {
         let is_due = |other: &Advertising<'_>| {
             self.context.now >= self.next_speculative_move_to(other) && self.is_worth_trying(other)
@@ -216,15 +233,18 @@ impl<'a> Choice<'a> {
         })
     }
 
-    /// When a speculative move may go to a candidate at the earliest.
+    /// The earliest time at which a holder whose ports don't answer may hand the VIP to `other`, to
+    /// try whether it works there (a speculative move).
     fn next_speculative_move_to(&self, other: &Advertising<'_>) -> Time {
         let own = self.own;
-        let round = own.path.grace(&own.indicators) * self.alive().count() as u32;
+        let time_for_others = own.path.grace(&own.indicators) * self.alive().count() as u32;
         own.back_off
-            .next_speculative_move(other.id, other.vip.is_marked, round)
+            .next_speculative_move(other.id, other.vip.is_marked, time_for_others)
     }
 
-    /// Whether a speculative move may go to a candidate, or skips it.
+    /// Whether a holder whose ports don't answer may try `other` as the next holder. It skips a
+    /// node that can't take over at once, has a failure that the holder doesn't have, or has a
+    /// fault at each port.
     fn is_worth_trying(&self, other: &Advertising<'_>) -> bool {
         let own = self.own;
         if other.vip.is_marked && !own.path.has_answered {
@@ -244,8 +264,9 @@ impl<'a> Choice<'a> {
         ports.any(|port| !port.fails_on(other.member))
     }
 
-    /// The *return*: any other move to a better node, or for `placement`. An operator's `move` is a
-    /// return without a delay.
+    /// Decides on a *return* (failback): a hand-over from a working holder to a better node, or to
+    /// an equal one for `placement = "spread"`. An operator's `move` is a return without a delay.
+    /// `None` if no node should get the VIP in this way.
     fn return_to_better_node(&self) -> Option<Decision> {
         if let Some(destination) = self.best(|other| self.own.moved_to == Some(other.id))
             && !destination.vip.fitness.is_destination
@@ -268,7 +289,8 @@ impl<'a> Choice<'a> {
         })
     }
 
-    /// Whether a candidate gets a return, now or after a wait.
+    /// Whether this working holder should hand the VIP to `other`, now or after a delay. `other`
+    /// has to be better, or equal and short of VIPs, and has to be allowed to preempt.
     fn is_owed_return(&self, other: &Advertising<'_>) -> bool {
         let is_better = match self.own.lead(other.id) {
             Lead::Ahead => true,
@@ -278,7 +300,8 @@ impl<'a> Choice<'a> {
         is_better && self.own.may_return_to(other, self.context)
     }
 
-    /// Why the return to a candidate doesn't happen now; `None` if it does.
+    /// Why this working holder doesn't hand the VIP to the better candidate `other` yet (a
+    /// failback). `None` if the hand-over can happen now.
     fn why_return_waits(&self, other: &Advertising<'_>) -> Option<Reason> {
         let Context { node, now, .. } = *self.context;
         if self.own.is_ordered_to(other.id, now) {
@@ -300,8 +323,9 @@ impl<'a> Choice<'a> {
         None
     }
 
-    /// Keeps the VIP. If an escape is only waiting for a proof or for its successor, the holder
-    /// advertises that.
+    /// Returns the decision to keep the VIP. If this holder has a failure and the hand-over only
+    /// waits for its confirmation or for the successor, the decision names that node and the
+    /// reason.
     fn keep(&self) -> Decision {
         let waiting =
             self.best(|other| self.cause_of_escape(other).is_some() || self.awaits_proof(other));
@@ -325,7 +349,7 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// What the moves need to know about the candidates.
+/// The queries about the other candidates on which the holder's decision is based.
 impl<'a> Choice<'a> {
     /// The alive candidate with the highest rank, among those for which `accepts` is true.
     fn best(&self, accepts: impl Fn(&Advertising<'a>) -> bool) -> Option<Advertising<'a>> {
@@ -339,7 +363,8 @@ impl<'a> Choice<'a> {
         candidates.filter(move |other| other.member.is_alive(now))
     }
 
-    /// Keeps the VIP from a candidate, and advertises the reason with the rest of its delay.
+    /// Returns the decision to keep the VIP instead of handing it to `other`. The holder advertises
+    /// `reason`, and the remaining seconds if the reason is a delay.
     fn refuse(&self, other: &Advertising<'_>, reason: Reason) -> Decision {
         let now = self.context.now;
         let seconds = match self.own.delay_of_return(other, now) {
@@ -356,18 +381,20 @@ impl<'a> Choice<'a> {
         }))
     }
 
-    /// The indicators in which this holder and a candidate differ.
+    /// The faults and failed tracked checks in which this holder and the candidate `other` differ.
     fn compare(&self, other: &Advertising<'_>) -> Comparison {
         self.own.compare(other.member, self.context)
     }
 
-    /// Whether a failure of this holder is still to be proven or refuted by a candidate.
+    /// Whether this holder has a failure that `other` doesn't report, and the two nodes have yet to
+    /// confirm that difference. Until then the failure doesn't move the VIP.
     fn awaits_proof(&self, other: &Advertising<'_>) -> bool {
         self.compare(other).awaits_proof()
     }
 
-    /// Why a candidate isn't ready to replace a failing holder. A successor has to be ready: it receives
-    /// the holder, would get the votes, and has results for its indicators.
+    /// Why `other` isn't ready to replace a failing holder; `None` if it is. A successor has to
+    /// receive the holder's advertisements, be able to get the votes, and have results for its own
+    /// checks.
     fn why_not_ready(&self, other: &Advertising<'_>) -> Option<Reason> {
         if let Some(reason) = self.why_no_takeover(other) {
             return Some(reason);
@@ -379,7 +406,8 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Whether a candidate advertises that it receives this node's present hold.
+    /// Whether `other` advertises this node, with its present term, as the VIP's holder. That shows
+    /// that it receives this node's advertisements.
     fn receives_holder(&self, other: &Advertising<'_>) -> bool {
         let hold = Holder {
             member: self.context.me,
@@ -388,7 +416,8 @@ impl<'a> Choice<'a> {
         other.vip.reported_holder == Some(hold)
     }
 
-    /// Why a candidate would not acquire the VIP at once, with all its connections.
+    /// Why `other` would not acquire the VIP at once, with all its connections, if this holder
+    /// released it now. `None` if it would.
     fn why_no_takeover(&self, other: &Advertising<'_>) -> Option<Reason> {
         if self.receives_holder(other) {
             self.why_unable(other)
@@ -397,7 +426,9 @@ impl<'a> Choice<'a> {
         }
     }
 
-    /// Why a candidate could not acquire the VIP at once even if it received this holder's resignation.
+    /// Why `other` could not acquire the VIP at once even if it received this holder's resignation:
+    /// its guard process doesn't run yet, the connection sync to it is unfinished, or it lacks a
+    /// majority. `None` if it could.
     fn why_unable(&self, other: &Advertising<'_>) -> Option<Reason> {
         let node = self.context.node;
         if !other.member.advertisement().guard_runs {
@@ -464,7 +495,8 @@ fn hand_over(successor: &Advertising<'_>, cause: Cause) -> Decision {
     Decision::HandOver(Some(successor.id), cause)
 }
 
-/// The cause of a move for which only the priority speaks.
+/// The cause to report for a hand-over that only the successor's priority justifies: an operator's
+/// `move` if that names the successor, and otherwise the priority.
 fn cause_of_preemption(successor: &Advertising<'_>) -> Cause {
     if successor.vip.fitness.is_destination {
         Cause::Moved

@@ -38,8 +38,9 @@ impl Candidate {
         };
     }
 
-    /// Whether this node isn't eligible because it has lost the network of the VIP, or of another VIP
-    /// of its group. That may only be a pause.
+    /// Whether this node isn't eligible because it has lost the network of the VIP, or of another
+    /// VIP of its group. Such an outage may be short, so the node keeps its connections for a
+    /// while.
     pub(crate) fn lacks_network(&self) -> bool {
         match self.ineligibility {
             Some(Cause::Group) => self.group.lacks_network,
@@ -99,8 +100,8 @@ impl Candidate {
         };
     }
 
-    /// Whether `tracked` is a service, and it is still open whether the other nodes have lost its
-    /// backends, too.
+    /// Whether `tracked` is a service, and it is still undecided whether its backends have failed
+    /// for the other nodes, too. A holder keeps the VIP until that is decided.
     fn may_share_loss_of_backends(&self, tracked: Tracked, context: &Context<'_>) -> bool {
         let Context {
             now, members, node, ..
@@ -131,7 +132,8 @@ impl Candidate {
             .unwrap_or_default()
     }
 
-    /// When the tracked backends have been checked over a link that has returned. `None` if no link has.
+    /// The time by which the tracked backends have been checked again, after the link of the VIP's
+    /// interface has come back. `None` if the link has never come back.
     pub(super) fn link_recovered_at(&self, context: &Context<'_>) -> Option<Time> {
         Some(self.link_returned_at? + self.time_to_notice(context))
     }
@@ -142,8 +144,9 @@ impl Candidate {
         self.neighbours.is_in_doubt() || recovered_at.is_some_and(|at| context.now < at)
     }
 
-    /// Why this backup isn't ready to be a successor: it lacks results for its indicators, so its rank
-    /// may still turn out to be worse than it looks.
+    /// Why this backup isn't ready to replace a running holder; `None` if it is. Each reason is a
+    /// missing or unconfirmed result, so that its rank may still turn out to be worse than it
+    /// looks.
     pub(super) fn not_ready_reason(
         &self,
         holder: Advertising<'_>,

@@ -1,4 +1,6 @@
-//! The indicators whose failure is a fault of a VIP. They follow from the configuration.
+//! The list of a VIP's *indicators*: the things that each node measures about itself, such as its
+//! gateway, ports and services. The failure of one is a *fault* of the VIP on that node. The list
+//! follows from the configuration.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -19,12 +21,14 @@ pub(super) const SETTLING_TIME: Duration = Duration::from_millis(2500);
 /// An address and port at which a VIP has clients.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Port {
-    /// `None` for one of `local_ports`.
+    /// The service that listens at this port. `None` for one of `local_ports`, which a local
+    /// program serves.
     pub(super) service: Option<ServiceId>,
     pub(super) address: SocketAddr,
-    /// The id of the path checks through the VIP.
+    /// The id under which nodes report their path checks of this port through the VIP.
     pub(super) id: PortId,
-    /// The id of the path checks at the nodes' own addresses. `None` if the port has no path checks.
+    /// The id under which nodes report their path checks of this port at each other's own (non-VIP)
+    /// addresses. `None` if the port has no path checks.
     pub(super) own_id: Option<PortId>,
 }
 
@@ -38,7 +42,8 @@ impl Port {
         self.own_id.is_some()
     }
 
-    /// The indicators *port* and *listener*, as far as this port has them.
+    /// The measurements that apply to this port: whether the firewall lets its path checks through,
+    /// if it has any, and whether a program listens, if it is one of `local_ports`.
     fn indicators(&self) -> Vec<Indicator> {
         let mut indicators = Vec::new();
         if self.has_path_checks() {
@@ -71,7 +76,9 @@ impl Port {
     }
 }
 
-/// The indicators of one VIP, or of all VIPs of a group.
+/// What each node measures to find its faults for one VIP, or for all VIPs of a group: gateways,
+/// default routes, services, ports and listeners. It also has the settings that affect their
+/// evaluation.
 #[derive(Debug, Default)]
 pub(crate) struct VipIndicators {
     pub(crate) faults: BTreeMap<IndicatorId, Indicator>,
@@ -87,8 +94,9 @@ pub(crate) struct VipIndicators {
 }
 
 impl VipIndicators {
-    /// The indicators of each group, by the id of its leader, and of each VIP without a group. A group
-    /// has the faults of all its VIPs.
+    /// Builds the list of what each node measures, for each group of VIPs and for each VIP without
+    /// a group. The key is the id of the group's first VIP, or of the single VIP. A group has the
+    /// faults of all its VIPs.
     pub(crate) fn of_groups<'a>(
         vips: impl Iterator<Item = &'a VipSettings>,
         services: &[ServiceSettings],
@@ -179,7 +187,8 @@ impl VipIndicators {
         self.ports.push(port);
     }
 
-    /// The addresses whose indicator *listener* has failed on this node for the [`SETTLING_TIME`].
+    /// The addresses of `local_ports` at which no program has listened on this node for at least
+    /// the [`SETTLING_TIME`].
     pub(crate) fn missing_listeners(&self, context: &Context<'_>) -> Vec<SocketAddr> {
         let is_missing = |address: &SocketAddr| {
             let id = Indicator::Listener(*address).id();
@@ -190,7 +199,8 @@ impl VipIndicators {
         local.map(|port| port.address).filter(is_missing).collect()
     }
 
-    /// The indicators of this VIP that fail on some node.
+    /// Those measurements of this VIP (gateway, routes, services, ports) that fail on at least one
+    /// node, each with its id.
     pub(crate) fn failing_anywhere<'a>(
         &'a self,
         context: &Context<'a>,

@@ -1,4 +1,5 @@
-//! The marks of a node that has failed the path checks through the VIP.
+//! The *marks* of a node: the ports that failed the other nodes' path checks through the VIP while
+//! this node held it.
 //!
 //! Only a holder gets these checks. Without a mark, the node would look healthy as a backup, get
 //! the VIP back, and fail again.
@@ -13,8 +14,9 @@ use super::ports::PortState;
 use crate::model::{PortId, ServiceId};
 use crate::node::Context;
 
-/// The ports that fail in this node's hold, or did so at the end of its last one, each with its
-/// latest state.
+/// The ports that fail the path checks while this node holds the VIP, or did so at the end of its
+/// last hold, each with its latest state. As a backup, the node ranks lower for such a *marked*
+/// port.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Marks(BTreeMap<PortId, PortState>);
@@ -28,7 +30,8 @@ impl Marks {
         self.0.insert(port, state);
     }
 
-    /// Marks a missing listener, which this node may be unable to measure as a backup.
+    /// Stores that no program listened at `address` while this node held the VIP. As a backup, the
+    /// node may be unable to measure that.
     pub(super) fn add_missing_listener(&mut self, address: SocketAddr) {
         let port = PortId::new(ServiceId::default(), address);
         self.0.entry(port).or_default().lacks_listener = true;
@@ -38,7 +41,8 @@ impl Marks {
         self.0.clear();
     }
 
-    /// Ends all marks when a marked port or its listener opens. Returns whether that has happened.
+    /// Forgets all ports that failed while this node held the VIP, if one of them is repaired: the
+    /// firewall has opened it, or its program listens again. Returns whether that has happened.
     pub(super) fn end_if_opened(
         &mut self,
         indicators: &VipIndicators,
@@ -66,7 +70,8 @@ impl Marks {
         false
     }
 
-    /// The marked addresses at which no program listens.
+    /// The addresses of the ports that failed while this node held the VIP, and at which no program
+    /// listens.
     pub(super) fn missing_listeners(&self, indicators: &VipIndicators) -> Vec<SocketAddr> {
         let mut addresses = Vec::new();
         for port in &indicators.ports {
@@ -81,8 +86,9 @@ impl Marks {
         addresses
     }
 
-    /// How many faults the marks add: one for each marked port, unless an indicator of that port
-    /// fails and so counts already.
+    /// Counts the ports that failed while this node held the VIP, and that aren't known to be
+    /// closed or without a listener now. Each adds one fault to the node's rank. The other ports
+    /// count as faults already.
     pub(super) fn count_hidden_faults(
         &self,
         indicators: &VipIndicators,

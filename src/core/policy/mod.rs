@@ -1,9 +1,10 @@
-//! Which node should hold a VIP. `POLICY.md` in this directory has the whole rule. Read it first.
+//! The policy that decides which node should hold a VIP. `POLICY.md` in this directory has the
+//! whole rule, and defines *indicator*, *fault*, *mark* and *proof*. Read it first.
 //!
 //! 1. Each node calculates whether it is eligible, its faults and its priority, and advertises them.
 //! 2. A vacant VIP goes to the candidate with the highest rank: see `election`.
-//! 3. The holder compares itself with each candidate. In [`decide`] it hands the VIP over, or
-//!    advertises why it doesn't.
+//! 3. The holder compares itself with each candidate. In [`decide_hand_over`] it hands the VIP
+//!    over, or advertises why it doesn't.
 //!
 //! | module | contents |
 //! |---|---|

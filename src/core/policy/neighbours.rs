@@ -1,4 +1,5 @@
-//! Whether this node is connected to a VIP's network.
+//! The test whether this node is connected to a VIP's network. A *neighbour* is a machine on that
+//! network that isn't a member of the cluster.
 //!
 //! An empty network and a dead switch port look alike from one node. So a node that reaches no
 //! machine there stays eligible, unless another node reaches one.
@@ -16,9 +17,9 @@ use crate::event::Output;
 use crate::model::{ProbeMethod, Time, VipSettings};
 use crate::node::Context;
 
-/// How long another node has to reach a neighbour while this node reaches none, before this node
-/// yields. A node still reports a neighbour for almost this long after its last packet, so a
-/// shorter difference means nothing.
+/// How long another node has to reach a machine on the VIP's network while this node reaches none,
+/// before this node becomes ineligible. A node still reports such a machine for almost this long
+/// after its last packet, so a shorter difference means nothing.
 const NEIGHBOURS_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether this node and the other candidates reach machines on one VIP's network.
@@ -37,24 +38,26 @@ pub(crate) struct Neighbours {
     /// its own connection has probably failed.
     #[serde(skip)]
     is_cut_off: bool,
-    /// The machine that the guard was last asked to try, because another node reaches it.
+    /// The machine on the VIP's network that this node's guard process was last asked to probe,
+    /// because another node reaches it.
     #[serde(skip)]
     tried_neighbour: Option<IpAddr>,
 }
 
-/// A debounced comparison with other nodes. `yields` becomes true when another node has been better
-/// off than this one for some time, and false again in the same way.
+/// A debounced flag. `yields` becomes true when another node has reached machines on the VIP's
+/// network for some time while this node has not. It becomes false after the same delay.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Debounce {
     yields: bool,
-    /// Since when the current comparison has differed from `yields`.
+    /// Since when the undelayed input has differed from the debounced value `yields`. `None` while
+    /// they agree.
     contradicted_since: Option<Time>,
 }
 
 impl Debounce {
-    /// Records whether another node is better off now. `yields` follows when that has been so for
-    /// `delay`.
+    /// Records the undelayed input: whether only another node reaches machines on the VIP's
+    /// network. `yields` takes that value when it has lasted for `delay`.
     fn update(&mut self, is_other_better: bool, delay: Duration, now: Time) {
         if is_other_better == self.yields {
             self.contradicted_since = None;
@@ -67,19 +70,21 @@ impl Debounce {
         }
     }
 
-    /// Whether another node is better off at this moment, without the delay.
+    /// The latest input, without the delay: whether only another node reaches machines on the VIP's
+    /// network.
     fn is_other_better(&self) -> bool {
         self.yields != self.contradicted_since.is_some()
     }
 
-    /// When `yields` changes if the comparison stays as it is.
+    /// When the debounced value `yields` changes if the input stays as it is. `None` if they agree.
     fn deadline(&self, delay: Duration) -> Option<Time> {
         self.contradicted_since.map(|since| since + delay)
     }
 }
 
 impl Neighbours {
-    /// Compares this node with the others. Returns an order for the guard, if there is one.
+    /// Checks whether another node reaches a machine on the VIP's network while this node reaches
+    /// none. If that machine is new, this returns an order for the guard process to probe it.
     pub(super) fn update(&mut self, vip: &VipSettings, context: &Context<'_>) -> Option<Output> {
         let now = context.now;
         // With `probe = "none"` the network may not answer ARP or ND probes, so a missing neighbour
@@ -116,7 +121,8 @@ impl Neighbours {
         self.debounce.deadline(NEIGHBOURS_DELAY)
     }
 
-    /// Whether this node has not lost its neighbours, so that rounds may skip the VIP.
+    /// Whether no recent loss of the machines on the VIP's network has to be watched, so that the
+    /// control loop may skip the VIP.
     pub(super) fn is_stable(&self) -> bool {
         self.lost_at.is_none()
     }
@@ -130,8 +136,8 @@ impl Neighbours {
         self.neighbour = address;
     }
 
-    /// Leaves a process pause out of the time for which this node has reached no neighbour. Its
-    /// guard may not have probed any meanwhile.
+    /// Records that this process was paused for `late`. That time doesn't count as time in which
+    /// this node has reached no machine on the VIP's network, because it may not have probed any.
     pub(crate) fn record_pause(&mut self, late: Duration, now: Time) {
         if let Some(since) = &mut self.debounce.contradicted_since {
             *since = *since + late.min(now.since(*since));
@@ -144,7 +150,8 @@ impl Neighbours {
         self.debounce.yields || self.is_cut_off
     }
 
-    /// Whether this node may be losing the VIP's network.
+    /// Whether this node may be losing the VIP's network: at this moment another node reaches a
+    /// machine there, and this node reaches none.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.debounce.is_other_better()
     }

@@ -1,5 +1,6 @@
-//! What the order of the nodes means for operators: whether a VIP would be served without some
-//! nodes, whether a `move` would work, and why a node doesn't hold a VIP. Nothing here moves one.
+//! The answers to operators' questions that follow from the ranks of the nodes: whether a VIP would
+//! be served without some nodes, whether a `move` would work, and why a node doesn't hold a VIP.
+//! Nothing here moves a VIP.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -14,35 +15,37 @@ use crate::model::{
     Advertisement, Cause, MemberId, Reason, VipAdvertisement, VipId, VipSettings, VipState,
 };
 
-/// Why a VIP would not be served.
+/// Why a VIP would not be served as well as now if some nodes were switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Shortage {
-    /// No remaining node is eligible.
+    /// None of the remaining nodes is eligible for the VIP.
     NoEligibleNode,
-    /// The next node has another configuration file than the holder.
+    /// The node that would take the VIP over has another configuration file than the holder.
     OtherFile,
-    /// The next node has a fault, a failed tracked check or a full port that the holder doesn't have.
+    /// The node that would take the VIP over has a fault or a failed tracked check that the holder
+    /// doesn't have, or it has no room for further clients while the holder has.
     OnlyWorseNodes,
     /// No remaining node that could serve would get the votes of a majority.
     NoMajority,
 }
 
-/// Why the destination of a `move` would not be the first node in the order.
+/// Why an operator's `move` of a VIP to a node is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveRefusal {
-    /// It doesn't run, or isn't eligible.
+    /// The destination doesn't run, or isn't eligible for the VIP.
     NotEligible,
-    /// The path checks of its ports have no result yet.
+    /// The path checks of the destination's ports have no result yet.
     Unchecked,
-    /// This node has fewer faults.
+    /// The destination has more faults than the named node.
     MoreFaults(MemberId),
-    /// This node would still have a higher priority.
+    /// The destination would still have a lower priority than the named node.
     LowerPriority(MemberId),
 }
 
-/// Orders the nodes with equally many faults for the shares of `active = "all"`. A node gets no new
-/// clients while one with a higher rank does.
+/// The key that decides which of the nodes with equally many faults get new clients with
+/// `active = "all"`: fewest failed checks first, then room for further clients. A node gets no new
+/// clients while one with a higher key does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ShareRank {
     failed_checks: Reverse<u8>,
@@ -62,7 +65,8 @@ impl ShareRank {
     }
 }
 
-/// The running nodes at one moment, as their advertisements show them.
+/// A snapshot of the running nodes' advertisements. It predicts which node would hold a VIP after a
+/// failure or a `move`.
 #[derive(Debug)]
 pub struct NodeOrder<'a> {
     nodes: BTreeMap<MemberId, Advertisement>,
@@ -82,7 +86,8 @@ struct Eligible<'a> {
 }
 
 impl<'a> NodeOrder<'a> {
-    /// In each advertisement, `vips` and `last_seen` have to be sorted by id.
+    /// Builds the snapshot from each running node's advertisement and IP address. In each
+    /// advertisement, `vips` and `last_seen` have to be sorted by id.
     pub(crate) fn new(
         nodes: BTreeMap<MemberId, Advertisement>,
         addresses: BTreeMap<MemberId, IpAddr>,
@@ -111,11 +116,12 @@ impl<'a> NodeOrder<'a> {
         }
     }
 
-    /// Whether the VIP would be served as well as now if the nodes in `without` were switched off.
+    /// Checks that the VIP would be served as well as now if the nodes in `without` were switched
+    /// off. The error is the reason why it would not.
     ///
-    /// The *spare* is the next node in the order. It counts if it has the holder's file, and no fault
-    /// and no failed tracked check that the holder doesn't have. A spare whose only flaw is a mark
-    /// counts.
+    /// The node that would take over needs the holder's configuration file, and no fault and no
+    /// failed tracked check that the holder doesn't have. Path checks that failed during that
+    /// node's last hold don't count against it.
     pub fn would_serve(&self, vip: VipId, without: &[MemberId]) -> Result<(), Shortage> {
         let next = self.next(vip, without)?;
         let Some(holder) = self.holder(vip) else {
@@ -167,7 +173,8 @@ impl<'a> NodeOrder<'a> {
             .find(|node| node.vip.state == VipState::Active)
     }
 
-    /// Whether a node would be the first in the order of a VIP after a `move` to it.
+    /// Checks that the node `to` would have the highest rank for the VIP after an operator's `move`
+    /// to it, and that its ports have been checked. The error is the reason to refuse the move.
     pub fn check_move(&self, vip: VipId, to: MemberId) -> Result<(), MoveRefusal> {
         let destination = self.eligible(vip).find(|node| node.id == to);
         let destination = destination.ok_or(MoveRefusal::NotEligible)?;
@@ -212,7 +219,8 @@ impl<'a> NodeOrder<'a> {
         }
     }
 
-    /// The nodes of which each one's failure would end the VIP's service. Empty if it isn't served.
+    /// The VIP's single points of failure: each node without which the VIP would not be served as
+    /// well as now, with the reason. Empty if the VIP isn't served even with all nodes.
     pub fn needed_nodes(&self, vip: VipId) -> BTreeMap<MemberId, Shortage> {
         if self.would_serve(vip, &[]).is_err() {
             return BTreeMap::new();
@@ -221,8 +229,8 @@ impl<'a> NodeOrder<'a> {
         self.nodes.keys().filter_map(shortage).collect()
     }
 
-    /// Whether a node outside `without` is starting or returns from a drain, so that a shortage may
-    /// end by itself.
+    /// Whether a node outside `without` is starting, doesn't vote yet, or still advertises a drain.
+    /// A VIP that has no successor now may then get one without an operator's action.
     pub fn has_starting_node(&self, without: &[MemberId]) -> bool {
         self.remaining(without).any(|node| {
             let waits_to_vote = !node.voters.ids().is_empty() && !node.can_vote;
@@ -234,8 +242,8 @@ impl<'a> NodeOrder<'a> {
         })
     }
 
-    /// Whether a backup outside `without` waits for the path checks of its ports, so that it may still
-    /// turn out to be worse.
+    /// Whether a backup outside `without` still waits for the path checks of its ports, so that it
+    /// may yet turn out to be worse than the holder.
     pub fn has_unchecked_node(&self, without: &[MemberId]) -> bool {
         self.remaining(without)
             .flat_map(|node| &node.vips)
@@ -285,8 +293,9 @@ fn entry(node: &Advertisement, vip: VipId) -> Option<&VipAdvertisement> {
     node.vips.get(position.ok()?)
 }
 
-/// Why an eligible backup doesn't hold a VIP: the first field of the order in which it loses against
-/// the holder, or else what it waits for, with the remaining seconds.
+/// Why the eligible backup `id` doesn't hold a VIP: the first criterion of the rank (faults,
+/// configuration, priority) in which it loses against the holder, or else what the hand-over waits
+/// for. The number is the remaining seconds of that wait, or 0.
 pub(crate) fn reason_of(
     id: MemberId,
     vip: &VipAdvertisement,

@@ -1,5 +1,6 @@
-//! The path checks through a VIP, and what follows when they fail: the holder's grace, its marks,
-//! and the need for a speculative move.
+//! The evaluation of the path checks through a VIP: the other nodes' tests of the holder's ports.
+//! When they have failed for a grace period, the holder stores the failed ports (its *marks*), and
+//! may hand the VIP to a node that could work (a *speculative move*).
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -19,26 +20,29 @@ use crate::model::{
 use crate::node::{Context, Sample};
 use crate::paths::HoldResult;
 
-/// The holder's grace with `notify` or a route. A repeated command may repair the path, and a router
-/// needs time to learn the route.
+/// How long the holder's ports may fail the path checks before that counts, if the VIP has `notify`
+/// or is announced by a route. A repeated command may repair the path, and a router needs time to
+/// learn the route.
 const GRACE_WITH_NOTIFY: Duration = Duration::from_millis(1500);
-/// The grace with `notify` or a route until the ports have first answered during this hold. A cloud
-/// provider can need this long to move an address.
+/// How long a new holder's ports may fail the path checks until they have first passed, if the VIP
+/// has `notify` or is announced by a route. A cloud provider can need this long to move an address.
 const FIRST_GRACE_WITH_NOTIFY: Duration = Duration::from_secs(30);
 /// A path check has failed for at least this long when its result arrives.
 const CHECK_TIME: Duration = Duration::from_millis(1400);
-/// A client that was served while the checks failed prevents a speculative move for this long.
+/// How long a served client keeps the VIP on a holder whose ports answer no path check.
 const CLIENT_TIME: Duration = Duration::from_secs(10);
 
-/// What the other nodes' path checks through the VIP show about this node's hold.
+/// Whether the other nodes' path checks reach this node through the VIP while it holds the VIP.
 #[derive(Debug, Clone, Copy, Default)]
 enum Reachability {
-    /// This node is a backup, or some node finds no failure.
+    /// This node is a backup, or at least one node's path checks through the VIP find no failure.
     #[default]
     NoFailure,
-    /// Each node that checks the hold finds a failure, but some port may still serve clients.
+    /// The path checks of each checking node have found a failure since `since`, but some port of
+    /// this holder may still serve clients.
     Failing { since: Time },
-    /// No checked port answers.
+    /// No port of this holder has answered a path check since `since`. The first failure was at
+    /// `fails_since`.
     Silent { fails_since: Time, since: Time },
 }
 
@@ -59,32 +63,37 @@ impl Reachability {
     }
 }
 
-/// This node's state for the ports of one VIP. The leader of a group has that of all its VIPs.
+/// This node's record of the path checks of one VIP's ports: what fails now, and what failed during
+/// its last hold. In a group of VIPs, the first VIP has the record for all.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PathPolicy {
-    /// The results of this node's checks of another node's hold.
+    /// The results of this node's path checks through the VIP while another node holds it.
     #[serde(skip)]
     pub(crate) view: Option<HoldResult>,
     pub(super) marks: Marks,
-    /// A fault of only this node that can have caused the marks. They end with it.
+    /// A fault of only this node, such as a silent gateway, that can be why its ports failed the
+    /// path checks. When that fault ends, the failed ports in `marks` are forgotten.
     explained_by: Option<IndicatorId>,
-    /// A port has passed a check through the VIP, on any holder.
+    /// A port has passed a path check through the VIP at some time, whichever node held the VIP.
     pub(crate) has_answered: bool,
-    /// The checks of this node's present hold have passed.
+    /// The path checks through the VIP have passed at least once since this node got the VIP.
     has_passed: bool,
-    /// The holder before this one, if this node was marked when it got the VIP.
+    /// The previous holder, if this node got the VIP although its ports had failed during its last
+    /// hold. The VIP goes back there if they fail again.
     tried_by: Option<MemberId>,
     program_start: ProgramStart,
     #[serde(skip)]
     reachability: Reachability,
-    /// Where the holder's programs bind only the VIP. A backup may be unable to do that.
+    /// The ports at which the holder's program binds the VIP's address instead of the wildcard
+    /// address. A backup may be unable to do that, so a missing listener is no fault there.
     pub(crate) bound_to_vip: BTreeSet<SocketAddr>,
 }
 
 impl PathPolicy {
-    /// Reads the members' path checks, updates the marks, and returns this node's results for the
-    /// VIP's ports and listeners. `term` is that of this node's hold, if it has one.
+    /// Reads the members' path checks, updates the record of this node's failed ports, and returns
+    /// this node's results for the VIP's ports and listeners. `term` is the number of this node's
+    /// hold of the VIP; `None` on a backup.
     pub(super) fn measure(
         &mut self,
         vip: &VipSettings,
@@ -150,8 +159,9 @@ impl PathPolicy {
         samples
     }
 
-    /// Whether a missing listener is a fault of a backup. It is unknown there if the VIP has `notify`,
-    /// or the holder's program binds only the VIP.
+    /// Whether a backup has to have a program that listens at `port`, so that a missing one is a
+    /// fault. A backup needs none if the VIP has `notify`, or if the holder's program binds only
+    /// the VIP.
     fn expects_listener_on_backup(
         &self,
         port: &Port,
@@ -165,7 +175,8 @@ impl PathPolicy {
         !indicators.has_notify && !self.bound_to_vip.contains(&port.address)
     }
 
-    /// Records at which ports the holder's program binds only the VIP.
+    /// Records at which ports the holder's program binds the VIP's address instead of the wildcard
+    /// address.
     fn learn_bindings(
         &mut self,
         vip: VipId,
@@ -193,7 +204,8 @@ impl PathPolicy {
         }
     }
 
-    /// Derives from the path checks of all nodes whether this node's hold is reachable.
+    /// Derives from the path checks of all nodes whether this node is reachable through the VIP.
+    /// `term` is the number of this node's hold of the VIP; `None` on a backup.
     fn read_checks(&mut self, vip: VipId, term: Option<u32>, context: &Context<'_>) {
         let Context {
             now, me, members, ..
@@ -221,7 +233,8 @@ impl PathPolicy {
         };
     }
 
-    /// Whether the checks of a hold, on any node, leave a port at which clients may be served.
+    /// Whether any node's path checks of the holder `hold` find a port that may serve clients: one
+    /// that answers, is full, or has clients.
     fn may_serve(&self, vip: VipId, hold: Holder, context: &Context<'_>) -> bool {
         if self
             .result_of(Some(hold))
@@ -261,7 +274,8 @@ impl PathPolicy {
         ThroughVip::Works
     }
 
-    /// Marks this holder for each port that fails the path checks through the VIP, and for no other.
+    /// Replaces this holder's record of failed ports (its marks) by the ports that have failed the
+    /// path checks through the VIP for the whole grace period.
     fn mark_failing_ports(
         &mut self,
         vip: &VipSettings,
@@ -301,7 +315,9 @@ impl PathPolicy {
         self.explained_by = other_fault.map(|fault| fault.id());
     }
 
-    /// Ends the marks when another fault of only this node ends, or a marked port or its listener opens.
+    /// Forgets the ports that failed while this node held the VIP (its marks), if something shows a
+    /// repair: the fault that explained them has ended, or one of the ports or its listener has
+    /// opened.
     fn end_marks_after_repair(&mut self, indicators: &VipIndicators, context: &Context<'_>) {
         if let Some(fault) = self.explained_by
             && !context.node.results.get(fault, context.now).fails()
@@ -315,17 +331,19 @@ impl PathPolicy {
         }
     }
 
-    /// The results of this node's checks of a hold; `None` if it doesn't check that one.
+    /// The results of this node's path checks of the holder and term in `hold`. `None` if this node
+    /// has no results for that holder and term.
     pub(crate) fn result_of(&self, hold: Option<Holder>) -> Option<HoldResult> {
         self.view.filter(|view| Some(view.hold) == hold)
     }
 
-    /// Whether each node that checks this node's hold finds a failure.
+    /// Whether this node holds the VIP, and the path checks of each checking node find a failure.
     pub(crate) fn is_failing(&self) -> bool {
         self.reachability.fails_since().is_some()
     }
 
-    /// Whether the path checks of this node's hold fail, and no starting program explains that.
+    /// Whether the `notify` commands should run again: the path checks of this holder fail, and no
+    /// program that is still starting explains that.
     pub(crate) fn needs_repeated_notify(&self, now: Time) -> bool {
         self.is_failing() && !self.program_start.excuses_path_checks(now)
     }
@@ -335,21 +353,26 @@ impl PathPolicy {
         self.program_start.record_command(vip, has_failed);
     }
 
-    /// Whether no checked port of this node's hold answers.
+    /// Whether this node holds the VIP, and none of its ports answers the path checks through the
+    /// VIP.
     pub(crate) fn is_silent(&self) -> bool {
         self.reachability.silent_since().is_some()
     }
 
+    /// Whether a port fails the path checks while this node holds the VIP, or did so at the end of
+    /// its last hold without a sign of repair since.
     pub(crate) fn is_marked(&self) -> bool {
         !self.marks.is_empty()
     }
 
-    /// The marked addresses at which no program listens.
+    /// The addresses of the ports that failed while this node held the VIP, and at which no program
+    /// listens.
     pub(crate) fn marked_listeners(&self, indicators: &VipIndicators) -> Vec<SocketAddr> {
         self.marks.missing_listeners(indicators)
     }
 
-    /// The previous holder, if this node got the VIP despite a mark and its path checks fail again.
+    /// The previous holder, if this node got the VIP although its ports had failed during its last
+    /// hold, and they fail the path checks again without having passed. Otherwise `None`.
     pub(super) fn holder_before_failed_try(&self) -> Option<MemberId> {
         if self.has_passed || !self.is_marked() {
             return None;
@@ -357,8 +380,8 @@ impl PathPolicy {
         self.tried_by
     }
 
-    /// Ends the marks, because this node is tried again. `tried_by` is the previous holder if this
-    /// node was marked.
+    /// Forgets the earlier results of the path checks, because this node has just got the VIP.
+    /// `tried_by` is the previous holder if this node's ports had failed during its last hold.
     pub(super) fn begin_hold(
         &mut self,
         tried_by: Option<MemberId>,
@@ -380,7 +403,8 @@ impl PathPolicy {
         });
     }
 
-    /// The *grace*: how long the ports of this holder have to fail before that counts.
+    /// How long the ports of this holder have to fail the path checks before that counts against
+    /// it. The time is longer if a `notify` command or a router has to act before clients arrive.
     pub(super) fn grace(&self, indicators: &VipIndicators) -> Duration {
         if !indicators.moves_externally {
             GRACE
@@ -394,7 +418,8 @@ impl PathPolicy {
         }
     }
 
-    /// When the grace of this holder's latest failure ends; `None` without a failure.
+    /// When the present failure of this holder's path checks begins to count against it. `None`
+    /// without a failure.
     pub(super) fn grace_ends_at(&self, indicators: &VipIndicators) -> Option<Time> {
         match self.reachability {
             Reachability::NoFailure => None,
@@ -404,7 +429,8 @@ impl PathPolicy {
         }
     }
 
-    /// Whether no checked port of this holder has answered for its whole grace, and no client is served.
+    /// Whether this holder should try another node for the VIP: none of its ports has answered a
+    /// path check for the whole grace period, and it has served no client lately.
     pub(super) fn needs_speculative_move(
         &self,
         indicators: &VipIndicators,

@@ -18,7 +18,8 @@ pub(crate) struct Spread<'a> {
     pub(crate) election: &'a Election,
 }
 
-/// How many of the spread VIPs a member holds.
+/// How many of the VIPs with `placement = "spread"` a member holds, and whether it can give or
+/// receive one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Share {
     member: MemberId,
@@ -28,7 +29,8 @@ struct Share {
     keeps_all: bool,
 }
 
-/// Which of the `others` should receive a VIP from `giver`, if any.
+/// Which of the `others` should receive a VIP from `giver`: the one that holds the fewest, if that
+/// is at least two fewer than `giver` holds.
 ///
 /// Only the member that holds the most gives, so that a new member doesn't receive VIPs from all
 /// others at once. Members that keep all their VIPs don't count for that.
@@ -44,8 +46,8 @@ fn receiver(giver: Share, others: &[Share]) -> Option<MemberId> {
     (has_most && fewest.held + 2 <= giver.held).then_some(fewest.member)
 }
 
-/// Which of the spread VIPs this node should give to which member, so that nodes of equal priority
-/// hold equally many.
+/// Which of the VIPs with `placement = "spread"` this node should give to which member, so that
+/// nodes of equal priority hold equally many. `None` if no move is due.
 pub(crate) fn rebalance(vips: &[Spread<'_>], context: &Context<'_>) -> Option<(VipId, MemberId)> {
     let Context {
         now,
@@ -114,7 +116,8 @@ fn has_or_claims(member: &Member, vip: VipId) -> bool {
         .is_some_and(|vip| vip.state == VipState::Active || vip.claims)
 }
 
-/// Whether this holder may give a VIP to an equal node now. That is a return, with the same waits.
+/// Whether this holder may give `vip` to `target`, a node of equal rank, now. Such a move has the
+/// conditions and delays of a failback.
 fn can_move_to(vip: &Candidate, target: MemberId, context: &Context<'_>) -> bool {
     let other = context.members.advertising_of(target, vip.settings.id);
     other.is_some_and(|other| {

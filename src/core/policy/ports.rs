@@ -1,4 +1,5 @@
-//! The indicators *listener* and *port*: what a node measures about the ports of a VIP.
+//! The two measurements (indicators) that a node makes of each port of a VIP: whether a program
+//! listens there (*listener*), and whether the firewall lets the path checks through (*port*).
 
 use std::time::Duration;
 
@@ -8,22 +9,25 @@ use super::faults::{Port, SETTLING_TIME};
 use crate::model::{Abilities, Indicator, ListenerState, Listeners, VipSettings};
 use crate::node::{Context, Sample};
 
-/// How long a port has to fail before that counts. Meanwhile the nodes check each other's ports again.
+/// How long a port has to fail its path checks before that counts against the node. Meanwhile the
+/// nodes check each other's ports again, which shows whether all of them have the failure.
 pub(super) const GRACE: Duration = Duration::from_millis(500);
-/// How long the nodes need to restart the checks of their own addresses after a new failure.
+/// How long the nodes need, after a new failure, to restart the path checks at each other's own
+/// (non-VIP) addresses.
 pub(super) const RESTART_TIME: Duration = Duration::from_millis(100);
 
 /// What a node can measure about one of its ports without holding the VIP.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct PortState {
-    /// The firewall stops the path checks at the node's own address.
+    /// The firewall blocks the other nodes' path checks of this port at the node's own (non-VIP)
+    /// address.
     pub(super) is_closed: bool,
     /// The port is one of `local_ports`, and no program listens there.
     pub(super) lacks_listener: bool,
 }
 
 impl PortState {
-    /// The state of a port on this node.
+    /// Whether `port` is blocked by the firewall or lacks a listening program on this node.
     pub(super) fn own(port: &Port, context: &Context<'_>) -> Self {
         let paths = &context.node.paths;
         Self::of(port, &paths.abilities, &paths.host.listeners)
@@ -50,16 +54,19 @@ impl PortState {
 /// What the path checks through the VIP show about one port of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ThroughVip {
-    /// This node is a backup, so these checks don't reach it.
+    /// This node is a backup, so the path checks through the VIP don't reach it.
     NotChecked,
-    /// The checks pass, clients arrive, or the holder's grace isn't over.
+    /// The path checks through the VIP pass, clients arrive, or the failure is still within the
+    /// holder's grace period.
     Works,
-    /// The checks have failed for the whole grace, and no client arrives at the port.
+    /// The path checks through the VIP have failed for the whole grace period, and no client
+    /// arrives at the port.
     Fails,
 }
 
-/// The result of the indicator *listener*. `is_expected` is false on a backup whose program may run
-/// only on the holder. A missing listener is then unknown.
+/// The present result of the test whether a program listens at `port`. `is_expected` is false on a
+/// backup whose program may run only on the holder. A missing listener is then unknown instead of
+/// failed.
 pub(super) fn listener_sample(
     port: &Port,
     state: PortState,
@@ -77,7 +84,8 @@ pub(super) fn listener_sample(
     Sample::continuous(indicator, passes, grace.max(SETTLING_TIME))
 }
 
-/// The result of the indicator *port*.
+/// The present result of the test whether this node's firewall lets clients reach `port`. A closed
+/// port counts as failed only if it is open on another node.
 pub(super) fn port_sample(
     port: &Port,
     state: PortState,

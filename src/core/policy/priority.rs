@@ -19,12 +19,13 @@ pub struct Candidacy {
     pub eligible: bool,
 }
 
-/// How a tracked service or check affects a node's candidacy. A greater value is better for the node.
+/// The effect of a tracked service or check on a node's priority or eligibility for a VIP. A
+/// greater value is better for the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Contribution {
     /// The node is ineligible (keepalived's FAULT).
     Ineligible,
-    /// These points are added to the priority. They can be negative.
+    /// A number that is added to the node's priority. It can be negative.
     Points(i32),
 }
 
@@ -37,7 +38,8 @@ impl Contribution {
     }
 }
 
-/// What a tracked service or check contributes to this node's candidacy.
+/// The present effect of a tracked service or check on this node: points for its priority, or
+/// ineligibility.
 pub(crate) fn contribution(tracked: Tracked, weight: Weight, services: &Services) -> Contribution {
     // A service or check that a reload has added is neutral until its first result. Otherwise the
     // reload would make all nodes ineligible at once.
@@ -53,8 +55,9 @@ pub(super) fn effective_priority(base: u8, points: i32) -> u8 {
     Candidacy::new(base, [Contribution::Points(points)]).effective_priority
 }
 
-/// The base priority of the destination of a `move`: the highest of all nodes, except that only an
-/// address owner has 255.
+/// The base priority that a node gets when an operator moves a VIP to it: the highest of its `own`
+/// and those of `all` nodes. Another node's 255 counts as 254, because only an address owner has
+/// 255.
 pub(super) fn base_of_destination(own: u8, all: impl Iterator<Item = u8>) -> u8 {
     all.map(|base| base.min(ADDRESS_OWNER - 1))
         .fold(own, u8::max)
@@ -85,8 +88,9 @@ impl Candidacy {
 }
 
 impl Weight {
-    /// Whether a result speaks against a node. A missing result does. The number in a file does only
-    /// if it lowers the priority.
+    /// Whether `result` counts as a failure of the service or check that is tracked with this
+    /// weight. A missing result does. The number in a tracked file does only if it lowers the
+    /// priority or makes the node ineligible.
     pub(super) fn is_failure(self, result: CheckResult) -> bool {
         match result.number {
             Some(number) => self.multiplied_by(number) < Contribution::Points(0),
@@ -94,7 +98,8 @@ impl Weight {
         }
     }
 
-    /// The contribution of a tracked service or check with this result.
+    /// The effect on a node's priority or eligibility of a service or check that is tracked with
+    /// this weight and has this result. Backends that only this node has lost are ignored.
     pub fn apply(self, result: CheckResult) -> Contribution {
         result.number.map_or_else(
             || self.contribution(result.verdict.is_up()),
@@ -102,8 +107,9 @@ impl Weight {
         )
     }
 
-    /// The contribution of a tracked service with this result, on a node with this reach. Each lost
-    /// backend costs its part of the weight, rounded in the node's favour.
+    /// The effect of a tracked service on the priority of a node that may reach only some of its
+    /// backends. Each backend that `reach` counts as lost costs its part of the weight, rounded in
+    /// the node's favour.
     pub fn apply_in_part(self, result: CheckResult, reach: Reach) -> Contribution {
         let whole = self.apply(result);
         if reach.lost == 0 || !self.counts_in_part(result) {
@@ -113,14 +119,16 @@ impl Weight {
         Contribution::Points(whole.points().saturating_sub_unsigned(cost))
     }
 
-    /// Whether lost backends change the points of a service that is tracked with this weight, and has
-    /// this result. A service without a usable backend has already cost the whole weight.
+    /// Whether backends that are down on only this node reduce the points of a service that is
+    /// tracked with this weight and has this result. They don't with weight 0 or `reverse`, or if
+    /// the service has failed and so costs the whole weight already.
     pub fn counts_in_part(self, result: CheckResult) -> bool {
         self.weight != 0 && !self.reverse && !self.is_failure(result)
     }
 
-    /// The contribution of a tracked file that contains `number`: the number times the weight, as
-    /// with keepalived's `track_file`.
+    /// The effect on the priority of a tracked file that contains `number`: the number times the
+    /// weight, as with keepalived's `track_file`. A product of -254 or less makes the node
+    /// ineligible.
     pub fn multiplied_by(self, number: i16) -> Contribution {
         if self.weight == 0 {
             return self.contribution(Some(number == 0));
@@ -131,8 +139,8 @@ impl Weight {
         }
     }
 
-    /// The contribution while the tracked service or check is `healthy`; `None` while there is no
-    /// result yet.
+    /// The effect of this weight on a node's priority or eligibility, depending on whether the
+    /// tracked service or check is `healthy`. `healthy` is `None` while there is no result yet.
     pub fn contribution(self, healthy: Option<bool>) -> Contribution {
         // A positive weight counts while healthy, a negative one while not.
         match (self.weight, healthy) {
@@ -142,7 +150,8 @@ impl Weight {
         }
     }
 
-    /// The points of a weight that counts. `reverse` changes only their sign.
+    /// The points that this weight adds to the priority while it applies: the weight, negated with
+    /// `reverse`.
     fn signed(self) -> i32 {
         let weight = i32::from(self.weight);
         if self.reverse { -weight } else { weight }

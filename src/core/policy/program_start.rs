@@ -17,22 +17,25 @@ use crate::node::Context;
 /// How long the path checks can still report a failure after a program has begun to listen.
 const OUTDATED_CHECKS_TIME: Duration = Duration::from_secs(2);
 
-/// The listeners that this holder still waits for.
+/// The progress of the programs that `notify` starts on a new holder: the ports at which they don't
+/// listen yet.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct ProgramStart {
-    /// The addresses of `local_ports` whose listener hasn't existed during this hold.
+    /// The addresses of `local_ports` at which no program has listened since this node got the VIP.
     awaited: BTreeSet<SocketAddr>,
     /// The VIPs whose latest `notify` command has failed.
     failed_commands: BTreeSet<VipId>,
-    /// A port fails the path checks although its listener isn't awaited.
+    /// A port that isn't waiting for its program to start fails the path checks.
     has_other_failure: bool,
-    /// Until when a failed path check can be older than the latest awaited listener.
+    /// Until when a failed path check may date from before the last started program began to
+    /// listen.
     checks_outdated_until: Time,
 }
 
 impl ProgramStart {
-    /// The state at the beginning of a hold. Without `notify` no listener is awaited.
+    /// The state when this node has just got the VIP: it waits for a program at each of the
+    /// `local_ports` that has no listener. Without `notify` it waits for none.
     pub(super) fn begin(indicators: &VipIndicators, context: &Context<'_>) -> Self {
         let mut start = Self::default();
         for port in &indicators.ports {
@@ -43,7 +46,8 @@ impl ProgramStart {
         start
     }
 
-    /// Reads this holder's listeners and path checks. Returns whether an awaited listener has opened.
+    /// Reads this holder's listeners and path checks. Returns whether a program that was still
+    /// starting has begun to listen.
     pub(super) fn update(&mut self, indicators: &VipIndicators, context: &Context<'_>) -> bool {
         let before = std::mem::take(&mut self.awaited);
         self.has_other_failure = false;
@@ -69,13 +73,14 @@ impl ProgramStart {
         }
     }
 
-    /// Whether all that is wrong is a listener that hasn't existed during this hold. A command that has
-    /// failed starts no program.
+    /// Whether the holder's only failure is a program that hasn't begun to listen since the node
+    /// got the VIP. False after a failed `notify` command, because that starts no program.
     pub(super) fn is_starting(&self) -> bool {
         !self.awaited.is_empty() && !self.has_other_failure && self.failed_commands.is_empty()
     }
 
-    /// Whether failed path checks are no reason to repeat a command that has succeeded.
+    /// Whether a program is still starting or has only just begun to listen. Failed path checks are
+    /// then no reason to repeat a `notify` command that has succeeded.
     pub(super) fn excuses_path_checks(&self, now: Time) -> bool {
         self.is_starting() || now < self.checks_outdated_until
     }

@@ -1,5 +1,5 @@
-//! The holder's view of the other candidates: which of them is better, since when, and how long a
-//! return to it has to wait.
+//! The holder's view of the other candidates for its VIP: which of them is better, since when, and
+//! how long a return (failback) to it has to wait.
 
 use std::cmp::{Ordering, Reverse};
 
@@ -11,27 +11,30 @@ use crate::members::Advertising;
 use crate::model::{ADDRESS_OWNER, Cause, MemberId, Placement, Reason, Time};
 use crate::node::Context;
 
-/// A candidate's place in the order beside the holder, and since when it has had that place.
+/// How another candidate compares with the VIP's holder, and since when the result has been the
+/// same. The delay of a failback counts from that time.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Standing {
     pub(super) lead: Lead,
     pub(super) since: Time,
 }
 
-/// A candidate's place in the order beside the holder.
+/// How another candidate for a VIP compares with the holder: worse, equal or better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Lead {
     Behind,
-    /// Only the holder's advantage in a tie separates the two nodes.
+    /// The candidate is as good as the holder. The holder wins such a tie.
     Equal,
-    /// The candidate is better, although the holder has no proven failure. It can get a return.
+    /// The candidate is better, and the holder has no confirmed failure. The candidate can get the
+    /// VIP by a failback, after its delay.
     Ahead,
-    /// The candidate is better, and passes an indicator that the holder fails. This has the cause for
-    /// the hand-over if the candidate has fewer faults, and `None` if only the priority speaks for it.
+    /// The candidate is better, and passes a check or other measurement that is confirmed to fail
+    /// on the holder. The value is the cause for the hand-over if the candidate has fewer faults,
+    /// and `None` if it only has a higher priority.
     Escape(Option<Cause>),
 }
 
-/// A candidate that waits for a return, with the end and the reason of its delay.
+/// A candidate that waits to get the VIP by a failback, with the end and the reason of its delay.
 pub(crate) struct DelayedReturn {
     pub(crate) member: MemberId,
     pub(crate) until: Time,
@@ -39,7 +42,8 @@ pub(crate) struct DelayedReturn {
 }
 
 impl Candidate {
-    /// Compares each eligible node with this holder, and records since when the result is the same.
+    /// Stores for each other eligible node whether it is better than this holder, and since when
+    /// the result has been the same. A backup stores nothing.
     pub(super) fn update_standings(&mut self, is_holding: bool, context: &Context<'_>) {
         let Context { now, members, .. } = *context;
         let before = std::mem::take(&mut self.standings);
@@ -56,8 +60,9 @@ impl Candidate {
         }
     }
 
-    /// Orders a candidate and this holder by their ranks. The faults that both have don't count, and
-    /// an indicator counts against the holder only with a proof.
+    /// Finds whether `other` is better than this holder, equal or worse. The faults that both have
+    /// don't count. A failure of the holder counts only when both nodes have confirmed their
+    /// different results.
     fn find_lead(&self, other: &Advertising<'_>, context: &Context<'_>) -> Lead {
         let comparison = self.compare(other.member, context);
         let own = Rank {
@@ -103,7 +108,8 @@ impl Candidate {
         }
     }
 
-    /// A member's place beside this holder, as of the last update. One that isn't eligible is behind.
+    /// Whether the member `id` is better than this holder, equal or worse, as of the last update. A
+    /// member that isn't eligible counts as worse.
     pub(super) fn lead(&self, id: MemberId) -> Lead {
         match self.standings.get(&id) {
             Some(standing) => standing.lead,
@@ -111,19 +117,21 @@ impl Candidate {
         }
     }
 
-    /// Whether an operator has ordered a move to a node, or the return to the best one, in the last
-    /// 10 s. Such a move happens at once.
+    /// Whether an operator has, in the last 10 s, moved the VIP to the node `id`, or ended a move
+    /// so that the best node gets it. Such a hand-over skips the usual delays.
     pub(super) fn is_ordered_to(&self, id: MemberId, now: Time) -> bool {
         now < self.ordered_until && self.moved_to.is_none_or(|destination| destination == id)
     }
 
-    /// Whether this holder would return the VIP to a better candidate, once its delay is over.
+    /// Whether this holder would hand the VIP to the better candidate `other` once its delay is
+    /// over. `preempt = false` on that node prevents it, and so does an older configuration file.
     pub(super) fn may_return_to(&self, other: &Advertising<'_>, context: &Context<'_>) -> bool {
         if !other.vip.fitness.preempts {
             // `preempt = false` stops each move for which only the priority speaks.
             return false;
         }
         if other.vip.effective_priority == ADDRESS_OWNER {
+            // An address owner preempts regardless of the options (RFC 9568 section 6.1).
             return true;
         }
         // An operator who names a node accepts its file. The end of a move names no node.
@@ -134,8 +142,9 @@ impl Candidate {
         context.node.has_same_file(other.member) || context.node.has_older_file_than(other.member)
     }
 
-    /// Until when and why the return to a candidate still waits, if it does. The candidate has to be
-    /// better for the longer of its `preempt_delay` and its back-off.
+    /// Until when and why the failback to `other` still waits; `None` if it doesn't wait. The
+    /// candidate has to be better than the holder for its `preempt_delay`, or for its back-off
+    /// after repeated losses of the VIP if that is longer.
     pub(super) fn delay_of_return(
         &self,
         other: &Advertising<'_>,
@@ -162,7 +171,8 @@ impl Candidate {
         })
     }
 
-    /// The candidates that would get a return, but whose delay isn't over.
+    /// The candidates to which this holder would fail the VIP back, but whose `preempt_delay` or
+    /// back-off isn't over.
     pub(crate) fn delayed_returns<'a>(
         &'a self,
         context: &Context<'a>,

@@ -26,20 +26,23 @@ pub struct Backend {
     next_endpoints: Vec<Endpoint>,
     /// Why the latest lookup of the name has failed. The last known addresses stay in use.
     pub(super) lookup_failure: Option<String>,
-    /// The verdicts of all members, including this node's.
+    /// Each member's verdict (up, down or unknown) on this backend, including this node's.
     #[serde(skip)]
     pub(super) views: Views,
-    /// See [`Self::is_lost`].
+    /// The backend's health checks keep failing on this node while they pass on another. See
+    /// [`Self::is_lost`].
     pub(super) is_lost: bool,
-    /// The state and the weight that operators have set.
+    /// The state that operators have set for the backend: ready, drain or maint.
     admin: AdminState,
+    /// The weight that operators have set. `None` if the configured one applies.
     weight: Option<u16>,
 }
 
 /// The effect of an operator override on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AdminChange {
-    /// Only the distribution of new connections changes.
+    /// The override changes only the distribution of new connections. The health checks are
+    /// unaffected.
     Pools,
     /// Maintenance begins: the distribution of new connections changes, and the health checks stop.
     PauseChecks,
@@ -49,7 +52,7 @@ pub(super) enum AdminChange {
 }
 
 impl Backend {
-    /// An unchecked backend.
+    /// Creates a backend that has had no health check yet, so its verdict is `Unknown`.
     pub(super) fn new(settings: &BackendSettings) -> Self {
         Self {
             endpoints: vec![Endpoint::new(settings)],
@@ -64,7 +67,7 @@ impl Backend {
         let has_moved = self.settings.address != settings.address;
         self.settings = settings.clone();
         if has_moved {
-            let round_complete = self.is_round_complete();
+            let sweep_complete = self.is_round_complete();
             let mut endpoint = Endpoint::new(settings);
             if self.verdict() == Verdict::Down {
                 endpoint.require_rise([]);
@@ -72,7 +75,7 @@ impl Backend {
             self.endpoints = vec![endpoint];
             self.next_endpoints.clear();
             self.lookup_failure = None;
-            self.set_round_complete(round_complete);
+            self.set_round_complete(sweep_complete);
         }
         for endpoint in self.all_endpoints() {
             endpoint.set_thresholds(settings.rise, settings.fall);
@@ -151,7 +154,8 @@ impl Backend {
         })
     }
 
-    /// Records when the latest attempt to use an address began, and whether it has failed.
+    /// Records that a health check or a client's connect to `address` began at `at`, and whether it
+    /// has failed. The time of a failure is needed to compare it with other nodes' results.
     pub(super) fn record_attempt(&mut self, address: Option<SocketAddr>, fails: bool, at: Time) {
         for endpoint in self.endpoints_at(address) {
             let is_refused = endpoint.advice.is_down || !endpoint.accepts_connections();
@@ -159,7 +163,8 @@ impl Backend {
         }
     }
 
-    /// Whether [`record_check`](Self::record_check) would change nothing.
+    /// Whether the result of this health check would change nothing, so that
+    /// [`record_check`](Self::record_check) can be skipped.
     pub(super) fn is_unchanged_by(&self, run: &CheckRun<'_>) -> bool {
         let mut checked = self
             .endpoints
@@ -169,8 +174,8 @@ impl Backend {
             && checked.all(|endpoint| endpoint.is_unchanged_by(run, &self.settings))
     }
 
-    /// Records what the agent of an endpoint says. Returns the verdicts before and after if the
-    /// backend's use changes.
+    /// Records the result of the agent check of one of the backend's addresses. Returns the
+    /// backend's verdicts before and after if its use changes.
     pub fn advise(
         &mut self,
         address: SocketAddr,
@@ -256,6 +261,7 @@ impl Backend {
     /// Prefers other endpoints after a client's connect to this address has been overdue. Returns
     /// `false` if that changes nothing.
     pub(super) fn record_overdue_connect(&mut self, address: SocketAddr) -> bool {
+        // A backend in maintenance has no health checks that could end the overdue state.
         if self.admin == AdminState::Maint {
             return false;
         }
@@ -285,8 +291,9 @@ impl Backend {
         self.is_reached() && reached.all(|endpoint| endpoint.steadiness.is_steady(now))
     }
 
-    /// Whether this node has *lost* the backend: its checks have failed here for 15 s, while another
-    /// node was steady for it. That ends when the backend is up here again, or down for the others.
+    /// Whether this node has *lost* the backend: its health checks have failed here for 15 s, while
+    /// they passed reliably on another node. That ends when the backend is up here again, or down
+    /// for the others.
     pub fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -301,12 +308,14 @@ impl Backend {
         self.is_confirmed() && self.endpoints.iter().all(|one| one.has_failed_for(time))
     }
 
-    /// Whether the checks of an address began before `time`, and all have passed since.
+    /// Whether one of the backend's addresses had passed a health check by `time`, and has failed
+    /// none since.
     pub(super) fn has_passed_since(&self, time: Time) -> bool {
         self.endpoints.iter().any(|one| one.has_passed_since(time))
     }
 
-    /// Applies the operator overrides. Returns `None` if they are the same as before.
+    /// Applies the state (ready, drain or maint) and the weight that operators have set for the
+    /// backend. Returns the effect, or `None` if both are the same as before.
     pub(super) fn apply_override(
         &mut self,
         admin: AdminState,
@@ -346,7 +355,8 @@ impl Backend {
         changes.filter(|has_changed| *has_changed).count() > 0
     }
 
-    /// When the share of an endpoint grows next.
+    /// When the slow start next increases the share of one of the backend's addresses. `None`
+    /// without a slow start.
     pub fn slow_start_deadline(&self) -> Option<Time> {
         self.endpoints
             .iter()
@@ -354,15 +364,15 @@ impl Backend {
             .min()
     }
 
-    /// Sets whether every endpoint counts as checked in the current round of health checks. A node
-    /// needs a complete round before it may hold VIPs.
+    /// Sets whether every address of the backend counts as checked in the current sweep (one health
+    /// check of every backend). A node needs a complete sweep before it may hold VIPs.
     pub(super) fn set_round_complete(&mut self, is_complete: bool) {
         self.all_endpoints()
             .for_each(|endpoint| endpoint.checked_in_round = is_complete);
     }
 
-    /// Whether every endpoint has been checked since the current round of health checks started.
-    /// Always true in maintenance, which has no checks.
+    /// Whether every address of the backend has been checked since the current sweep (one health
+    /// check of every backend) began. Always true in maintenance, which has no checks.
     pub(super) fn is_round_complete(&self) -> bool {
         self.admin == AdminState::Maint
             || self
@@ -371,15 +381,16 @@ impl Backend {
                 .all(|endpoint| endpoint.checked_in_round)
     }
 
-    /// Whether the last health check of every endpoint failed.
+    /// Whether each of the backend's addresses has failed its last health check, or is reported as
+    /// down by its agent.
     pub fn last_checks_failed(&self) -> bool {
         self.endpoints
             .iter()
             .all(|endpoint| endpoint.last_check_failed || endpoint.advice.is_down)
     }
 
-    /// Like [`Self::last_checks_failed`], but a client's connection has failed, too, or repeated checks
-    /// show that it would.
+    /// Whether each of the backend's addresses has failed its last health check, and clients fail
+    /// there too or would do so. This is stricter than [`Self::last_checks_failed`].
     pub fn keeps_failing(&self) -> bool {
         if self.settings.has_no_check {
             // Such a backend is tested only after a client has failed.
@@ -390,8 +401,8 @@ impl Backend {
             .all(|endpoint| endpoint.keeps_failing(&self.settings) || endpoint.advice.is_down)
     }
 
-    /// Whether the backend is up, and each of its addresses that is up [keeps refusing](Endpoint::keeps_refusing)
-    /// clients.
+    /// Whether the backend passes its health checks, but clients' connects have failed for 10 s at
+    /// each of its addresses that is up; see [`Endpoint::keeps_refusing_clients`].
     pub fn keeps_refusing(&self, now: Time) -> bool {
         let mut up = self
             .endpoints
@@ -409,17 +420,18 @@ impl Backend {
             .filter(move |endpoint| endpoint.address() == address)
     }
 
-    /// The id.
+    /// The backend's id.
     pub fn id(&self) -> BackendId {
         self.settings.id
     }
 
-    /// The name.
+    /// The backend's configured name.
     pub fn name(&self) -> &str {
         &self.settings.name
     }
 
-    /// The addresses in use. There is at least one endpoint.
+    /// The backend's present addresses, each with its health. There is at least one: an unresolved
+    /// DNS name has an endpoint without an address.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
@@ -438,7 +450,8 @@ impl Backend {
             .any(|endpoint| endpoint.address() == address)
     }
 
-    /// The verdict of this node's health checks.
+    /// Whether the backend counts as up, down or unknown by this node's health checks and agent
+    /// checks. It is up if one of its addresses is.
     pub fn verdict(&self) -> Verdict {
         verdict(&self.endpoints)
     }
@@ -455,12 +468,13 @@ impl Backend {
             .all(|endpoint| endpoint.is_confirmed(&self.settings))
     }
 
-    /// Whether this node reaches the backend: one of its endpoints is up and not ejected.
+    /// Whether this node reaches the backend: one of its addresses is up, and isn't ejected by a
+    /// client's failed connection.
     pub fn is_reached(&self) -> bool {
         self.endpoints.iter().any(Endpoint::is_reached)
     }
 
-    /// Whether all endpoints are down or ejected.
+    /// Whether each of the backend's addresses is down, or ejected by a client's failed connection.
     pub(super) fn has_failed(&self) -> bool {
         self.endpoints.iter().all(Endpoint::has_failed)
     }
@@ -498,8 +512,9 @@ impl Backend {
             .collect()
     }
 
-    /// The addresses that get new connections only if no other backend of the service can take
-    /// them: first those with a worse SRV priority, then those that are up but ejected or overdue.
+    /// The backend's addresses that get new connections only if no other backend of the service can
+    /// take them. First come those with a worse SRV priority, then those that are up but have had a
+    /// client's failed or overdue connect.
     pub(super) fn last_resorts(&self) -> Vec<SocketAddr> {
         let is_ready = self.admin == AdminState::Ready;
         let is_up = |endpoint: &&Endpoint| {
@@ -525,7 +540,7 @@ impl Backend {
         self.is_usable() && is_prompt(endpoint) && Some(endpoint.priority) == best
     }
 
-    /// The state that operators have set.
+    /// The state that operators have set for the backend: ready, drain or maint.
     pub fn admin(&self) -> AdminState {
         self.admin
     }
@@ -535,7 +550,7 @@ impl Backend {
         self.weight.unwrap_or(self.settings.weight)
     }
 
-    /// The settings.
+    /// The backend's settings from the configuration file.
     pub fn settings(&self) -> &BackendSettings {
         &self.settings
     }
@@ -584,7 +599,8 @@ impl Backend {
         })
     }
 
-    /// Why the lookup of the backend's name fails.
+    /// Why the latest DNS lookup of the backend's name has failed. `None` if it has succeeded, or
+    /// if the backend has a fixed address.
     pub fn lookup_failure(&self) -> Option<&str> {
         if self.has_name() {
             self.lookup_failure.as_deref()
@@ -601,7 +617,7 @@ impl Backend {
             .collect()
     }
 
-    /// The verdicts of all members.
+    /// Each member's verdict (up, down or unknown) on this backend, including this node's.
     pub fn views(&self) -> &Views {
         &self.views
     }

@@ -16,7 +16,7 @@ use crate::model::{
 pub(crate) struct CheckRun<'a> {
     /// The address that was checked; `None` if the backend's name has none yet.
     pub(crate) address: Option<SocketAddr>,
-    /// `None` if the check has succeeded.
+    /// Why the health check has failed; `None` if it has succeeded.
     pub(crate) failure: Option<&'a CheckFailure>,
     /// From the start of the check to its end.
     pub(crate) time: Range<Time>,
@@ -43,7 +43,8 @@ impl CheckRun<'_> {
     }
 }
 
-/// One address of a backend.
+/// One address of a backend, with its health on this node. A backend with a DNS name can have
+/// several.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
@@ -59,30 +60,33 @@ pub struct Endpoint {
     /// A client's connect has been overdue since the last successful health check or connection. Other
     /// endpoints are preferred, but that is no failure.
     pub(super) is_overdue: bool,
-    /// When a client has last been connected although the endpoint was ejected or overdue.
+    /// When a client was last connected to this address although an earlier connect had failed or
+    /// been overdue.
     connected_at: Time,
     /// When the first and the last client's connect have failed, since one has succeeded or the endpoint
     /// has come up. The status reports them, and no decision depends on them.
     failed_connects: Option<(Time, Time)>,
     pub(super) steadiness: Steadiness,
-    /// The health checks have counted the endpoint as up before their latest result.
+    /// The health checks have counted this address as up at some time before their latest result.
     was_up: bool,
     /// The last health check failed.
     pub(super) last_check_failed: bool,
     /// Why the latest failed health check has failed, or why the agent reports the endpoint as
     /// down.
     failure: Option<Box<CheckFailure>>,
-    /// When the latest health check or client's connection began, if it has failed or the agent
-    /// refuses clients.
+    /// When the latest health check or client's connection to this address began, if that has
+    /// failed or the backend's agent allows no clients. Otherwise `None`.
     pub(super) failed_at: Option<Time>,
     /// How many health checks in a row have had the same result as the last one, without extra
     /// checks that have failed.
     equal_results: u32,
-    /// When the first health check of that row ended; `None` before the first check.
+    /// When the first health check of the present series of equal results ended; `None` before the
+    /// first check.
     equal_since: Option<Time>,
     /// When the latest failed health check ended.
     last_failure_at: Time,
-    /// A health check of this endpoint has ended since the current round of checks started.
+    /// A health check of this address has ended since the current sweep (one check of every
+    /// backend) began. The field's name is part of the state that an upgrade passes on.
     pub(super) checked_in_round: bool,
     /// The next time that the endpoint comes up, it begins with a slow start.
     is_cold: bool,
@@ -95,9 +99,11 @@ pub struct Endpoint {
 /// In a slow start, the share of an endpoint grows to its full size in this many equal steps.
 const STEPS: u32 = 10;
 
-/// An endpoint keeps refusing clients if all their connects have failed for this long.
+/// A backend's address is reported as refusing clients when all their connects have failed for this
+/// long.
 const REFUSAL_TIME: Duration = Duration::from_secs(10);
-/// A failed connect counts for this long. Without a further client, nothing would show the repair.
+/// How long a client's failed connect to a backend's address is remembered. It has to expire,
+/// because without a further client nothing would show a repair.
 const REFUSAL_COUNTS_FOR: Duration = Duration::from_secs(60);
 
 impl Default for Endpoint {
@@ -247,13 +253,14 @@ impl Endpoint {
         self.next_step_at
     }
 
-    /// Ejects the endpoint until its next successful health check. Returns `false` if it already
-    /// was.
+    /// Ejects this address after a client's failed connection: other addresses are preferred until
+    /// its next successful health check or connection. Returns `false` if it was ejected already.
     pub(super) fn eject(&mut self) -> bool {
         !std::mem::replace(&mut self.ejected, true)
     }
 
-    /// Records that a client has been connected. Real clients outweigh an earlier failure.
+    /// Records that a client has been connected to this address. That ends the effects of earlier
+    /// failed or overdue connects.
     pub(super) fn record_connection(&mut self, now: Time) {
         self.ejected = false;
         self.is_overdue = false;
@@ -337,7 +344,8 @@ impl Endpoint {
         f64::from(self.step) / f64::from(STEPS) * f64::from(self.advice.percent) / 100.0
     }
 
-    /// Whether the endpoint is reached and accepts new connections.
+    /// Whether this address can get new connections: it is up, isn't ejected by a client's failed
+    /// connection, and its agent check allows them.
     pub(super) fn is_used(&self) -> bool {
         self.is_reached() && self.accepts_connections()
     }
@@ -347,12 +355,14 @@ impl Endpoint {
         self.advice.percent > 0
     }
 
-    /// The address; `None` until the backend's name has been resolved.
+    /// The IP address and port of this endpoint; `None` until the backend's DNS name has been
+    /// resolved.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address
     }
 
-    /// The verdict of this node's health checks and of the agent.
+    /// Whether this address counts as up, down or unknown on this node. It is down if the health
+    /// checks find that, or if they pass and the backend's agent reports it as down.
     pub fn verdict(&self) -> Verdict {
         match self.health.verdict() {
             Verdict::Up if self.advice.is_down => Verdict::Down,
@@ -370,7 +380,8 @@ impl Endpoint {
         self.was_up || self.health.verdict() == Verdict::Up
     }
 
-    /// Whether this node reaches the endpoint: it is up and not ejected.
+    /// Whether this node reaches the address: it is up, and isn't ejected by a client's failed
+    /// connection.
     pub fn is_reached(&self) -> bool {
         self.verdict() == Verdict::Up && !self.ejected
     }
@@ -387,10 +398,11 @@ impl Endpoint {
             }
     }
 
-    /// Whether the last health check has failed, and is not the only sign that clients fail.
+    /// Whether the last health check of this address has failed, and clients fail there too: it is
+    /// down or ejected, or repeated checks get no reply at the clients' port.
     ///
-    /// A server that is about to stop often fails its checks on purpose, and serves its clients until
-    /// it is marked as down. So failed checks alone count only if they get no reply at the clients' port.
+    /// A failed check alone isn't enough. A server that is about to stop often fails its checks on
+    /// purpose, and serves its clients until it is marked as down.
     pub(super) fn keeps_failing(&self, settings: &BackendSettings) -> bool {
         let has_replied = self.failure.as_deref().is_some_and(CheckFailure::is_reply);
         let would_client_fail = !has_replied && !settings.has_indirect_check;
@@ -398,8 +410,8 @@ impl Endpoint {
         self.last_check_failed && (self.has_failed() || is_repeated && would_client_fail)
     }
 
-    /// Whether the latest health checks have all failed, and the first and the last of them are this far
-    /// apart.
+    /// Whether the present series of failed health checks spans at least `time`, from its first
+    /// check to its last. False if the latest check has passed.
     pub(super) fn has_failed_for(&self, time: Duration) -> bool {
         let is_long = |since| self.last_failure_at >= since + time;
         self.last_check_failed && self.equal_since.is_some_and(is_long)
@@ -410,7 +422,7 @@ impl Endpoint {
         !self.last_check_failed && self.equal_since.is_some_and(|since| since <= time)
     }
 
-    /// Whether the endpoint is down or ejected.
+    /// Whether this address is down, or ejected by a client's failed connection.
     pub(super) fn has_failed(&self) -> bool {
         self.verdict() == Verdict::Down || self.ejected
     }

@@ -22,7 +22,7 @@ pub struct Health {
     rise: u32,
     fall: u32,
     state: State,
-    /// The latest number in the file of a `[[check]]`.
+    /// The number that a `[[check]]` has last read from its file. `None` if it reads no file.
     pub(crate) number: Option<i16>,
     /// When the latest run of a `[[check]]` began. `None` if its result contradicts the verdict.
     pub(crate) confirmed_at: Option<Time>,
@@ -43,7 +43,8 @@ enum State {
 }
 
 impl Health {
-    /// Starts as `Unknown`. A `rise` or `fall` of 0 counts as 1.
+    /// Creates a health state with the verdict `Unknown`. `rise` successes in a row change `Down`
+    /// to `Up`, and `fall` failures in a row change it back. A value of 0 counts as 1.
     pub fn new(rise: u32, fall: u32) -> Self {
         Self {
             rise: rise.max(1),
@@ -53,7 +54,8 @@ impl Health {
         }
     }
 
-    /// Records one result. Returns whether the verdict changed.
+    /// Records the result of one check. Returns whether the verdict (up, down or unknown) has
+    /// changed.
     pub fn record(&mut self, success: bool) -> bool {
         let before = self.verdict();
         self.state = match (&self.state, success) {
@@ -80,7 +82,8 @@ impl Health {
         self.state == State::Up { failures: 0 }
     }
 
-    /// Changes `rise` and `fall`. The verdict and the current run of results stay.
+    /// Changes `rise` and `fall`, the numbers of equal results in a row that change the verdict.
+    /// The verdict and the results counted so far stay.
     pub fn set_thresholds(&mut self, rise: u32, fall: u32) {
         self.rise = rise.max(1);
         self.fall = fall.max(1);
@@ -115,7 +118,8 @@ impl Health {
         }
     }
 
-    /// The current verdict.
+    /// Whether the backend or check counts as up or down after `rise` and `fall`. `Unknown` before
+    /// the first result.
     pub fn verdict(&self) -> Verdict {
         match self.state {
             State::Unknown => Verdict::Unknown,

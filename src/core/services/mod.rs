@@ -1,8 +1,8 @@
 //! The services of this node and their backends: which backends may receive connections, and
 //! whether a service is healthy.
 //!
-//! A *round* of health checks is complete when every backend has been checked since its start. A
-//! node needs a complete round before it may hold VIPs: after its start, and after its network has
+//! A *sweep* of health checks is complete when every backend has been checked since its start. A
+//! node needs a complete sweep before it may hold VIPs: after its start, and after its network has
 //! failed.
 
 mod backend;
@@ -36,7 +36,8 @@ use crate::model::{
     VerdictChange,
 };
 
-/// How long a node can need to receive another one's result, packet loss included.
+/// How long the result of a health check can take to reach another node by advertisement, packet
+/// loss included.
 const ADVERTISEMENT_DELAY: Duration = Duration::from_millis(500);
 
 /// The state of one service on this node.
@@ -46,15 +47,16 @@ pub struct Service {
     id: ServiceId,
     name: String,
     listening: bool,
-    /// An agent has taken the last usable backend out of use, or has brought back the first one.
+    /// The latest change of the service's health came from an agent check: it has taken the last
+    /// usable backend out of use, or has brought back the first one.
     is_changed_by_agent: bool,
     /// Whether the service was healthy before the last reload. This counts until the new backends
     /// have been checked.
     healthy_before_reload: Option<bool>,
-    /// When the latest health check began that has reached a usable backend.
+    /// When the latest successful health check of a usable backend began.
     reached_at: Option<Time>,
-    /// The backends, in the file's order. Snapshots of the core share this list until a backend
-    /// changes.
+    /// The backends, in the order of the configuration file. Snapshots of the core share this list
+    /// until a backend changes.
     backends: Arc<Vec<Backend>>,
     #[serde(skip)]
     tally: Tally,
@@ -83,22 +85,23 @@ impl Service {
         service
     }
 
-    /// A service that a reload adds to a running node. With `round_complete` its backends count as
-    /// checked, so that the node stays ready.
-    pub fn added(settings: &ServiceSettings, listening: bool, round_complete: bool) -> Self {
+    /// Creates a service that a reload adds to a running node. With `sweep_complete`, the node
+    /// doesn't wait for the first health checks of its backends, and so stays ready to hold VIPs.
+    pub fn added(settings: &ServiceSettings, listening: bool, sweep_complete: bool) -> Self {
         let mut service = Self {
             listening,
             ..Self::new(settings)
         };
-        service.change_backends(|backend| backend.set_round_complete(round_complete));
+        service.change_backends(|backend| backend.set_round_complete(sweep_complete));
         service
     }
 
-    /// Applies new settings. Backends keep their state, except those whose address changes. A
-    /// complete round of health checks stays complete, so that the node stays ready.
+    /// Returns the service with the settings of a reload. Backends keep their state, except those
+    /// whose address changes. If all backends had been checked, new ones count as checked too, so
+    /// that the node stays ready to hold VIPs.
     fn reloaded(mut self, settings: &ServiceSettings, me: MemberId) -> Self {
         let healthy = self.is_healthy();
-        let round_complete = self.is_round_complete();
+        let sweep_complete = self.is_round_complete();
         let before = Arc::unwrap_or_clone(std::mem::take(&mut self.backends));
         let mut before: BTreeMap<_, _> = before
             .into_iter()
@@ -107,7 +110,7 @@ impl Service {
         let backends = settings.backends.iter().map(|new| {
             let mut backend = before.remove(&new.id).unwrap_or_else(|| {
                 let mut backend = Backend::new(new);
-                backend.set_round_complete(round_complete);
+                backend.set_round_complete(sweep_complete);
                 backend
             });
             backend.reload(new, me);
@@ -156,12 +159,12 @@ impl Service {
         (0..self.backends.len()).for_each(|position| self.change_backend(position, &mut change));
     }
 
-    /// The id.
+    /// The service's id.
     pub fn id(&self) -> ServiceId {
         self.id
     }
 
-    /// The name.
+    /// The service's configured name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -181,8 +184,9 @@ impl Service {
         self.listening
     }
 
-    /// Records another member's verdicts, in the file's order. Returns the backends with a new
-    /// verdict that differs from this node's.
+    /// Records another member's verdicts (up, down or unknown) on the service's backends, in the
+    /// order of the configuration file. Returns the backends with a new verdict that differs from
+    /// this node's.
     pub fn record_views(&mut self, member: MemberId, verdicts: &[Verdict]) -> Vec<BackendId> {
         let mut differing = Vec::new();
         for (position, verdict) in (0..self.backends.len()).zip(verdicts) {
@@ -197,7 +201,8 @@ impl Service {
         differing
     }
 
-    /// Removes the verdicts of a member that is gone.
+    /// Removes the verdicts on the service's backends that a member has reported, because that
+    /// member is gone.
     pub fn remove_views(&mut self, member: MemberId) {
         self.change_backends(|backend| backend.views.remove(member));
     }
@@ -214,13 +219,14 @@ impl Service {
         has_results.then(|| self.backends.iter().any(is_reached))
     }
 
-    /// Starts a new round of health checks: each backend has to be checked again before the round
-    /// is complete.
+    /// Starts a new sweep of health checks: each backend has to be checked again before the sweep
+    /// is complete. The backends keep their verdicts meanwhile.
     pub fn start_round(&mut self) {
         self.change_backends(|backend| backend.set_round_complete(false));
     }
 
-    /// Whether every backend that is not in maintenance has been checked since the round started.
+    /// Whether every backend that is not in maintenance has had a health check since the current
+    /// sweep began. A sweep begins at the node's start, and after its network has failed.
     pub fn is_round_complete(&self) -> bool {
         self.tally.awaited == 0
     }
@@ -240,8 +246,9 @@ impl Service {
         }
     }
 
-    /// When the latest checks began that confirm [`is_healthy`](Self::is_healthy): one that has
-    /// reached a usable backend, or failed ones of all addresses. `None` if they contradict it.
+    /// When the latest health checks began that confirm [`is_healthy`](Self::is_healthy): a
+    /// successful one of a usable backend, or failed ones of all addresses. `None` if the latest
+    /// checks contradict the service's health.
     pub(crate) fn confirmed_at(&self) -> Option<Time> {
         if self.tally.passing > 0 {
             return self.reached_at;
@@ -258,8 +265,8 @@ impl Service {
     }
 
     /// How long a change of [`is_healthy`](Self::is_healthy) has to last before it can be compared
-    /// with other nodes. They can repeat a health check at once, but not the report
-    /// of an agent.
+    /// with other nodes. Zero unless an agent check has caused the change: the other nodes can
+    /// repeat a health check at once, but have to wait for the agent's next report.
     pub(crate) fn settling_time(&self) -> Duration {
         if self.is_changed_by_agent {
             self.time_to_notice()
@@ -268,9 +275,9 @@ impl Service {
         }
     }
 
-    /// Whether this node is *steady* for the service: it has had no failed or late check of the usable
-    /// backends for five minutes, or since its start. A backend that is down doesn't count, so that one
-    /// dead server delays no escape.
+    /// Whether this node has had no failed or late health check of the service's usable backends
+    /// for five minutes, or since its start. A backend that is down doesn't count, so that one dead
+    /// server doesn't delay the hand-over of a VIP to this node.
     pub(crate) fn is_steady(&self, now: Time) -> bool {
         let mut usable = self.backends.iter().filter(|backend| backend.is_usable());
         usable.all(|backend| backend.is_steady(now))
@@ -288,6 +295,8 @@ impl Service {
             address, failure, ..
         } = *run;
         let mut change = None;
+        // Skip a result that changes nothing, because a change copies the list of backends if a
+        // snapshot shares it.
         if self.tally.usable == 0 || !self.backends[position].is_unchanged_by(run) {
             change = self.change_backend(position, |backend| {
                 backend.record_attempt(address, failure.is_some(), run.time.start);
@@ -300,12 +309,12 @@ impl Service {
         change
     }
 
-    /// A backend of this service.
+    /// The backend of this service with this id; `None` if the service has no such backend.
     pub fn backend(&self, id: BackendId) -> Option<&Backend> {
         self.backends.iter().find(|backend| backend.id() == id)
     }
 
-    /// The backends, in the file's order.
+    /// The service's backends, in the order of the configuration file.
     pub fn backends(&self) -> &[Backend] {
         &self.backends
     }
@@ -416,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_complete_when_every_backend_has_been_checked_since_its_start() {
+    fn a_sweep_is_complete_when_every_backend_has_been_checked_since_its_start() {
         let mut service = service(2);
         service.check(0, true);
         assert!(!service.is_round_complete());

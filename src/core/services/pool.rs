@@ -15,7 +15,7 @@ use crate::model::{
     ServiceSettings, Verdict,
 };
 
-/// The address of a target whose name is not resolved yet.
+/// The placeholder address of a backend whose DNS name is not resolved yet.
 const UNRESOLVED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// The backends that may receive new connections, per service. A service without an entry has none.
@@ -35,15 +35,16 @@ pub struct Pool {
     /// The addresses to which a client's connect has failed or been overdue. The proxy reports each
     /// successful connect to one of them.
     pub avoided: BTreeSet<EndpointId>,
-    /// A backend hasn't been checked yet. Clients without another backend wait for its first
-    /// result.
+    /// At least one of the pool's backends has had no health check yet. Clients without another
+    /// backend wait for its first result.
     pub has_unchecked: bool,
     /// The health checks have marked all backends as down. New clients don't wait.
     pub is_down: bool,
-    /// The state of each address of each backend, for the connections that it has already.
+    /// For each address of each backend: whether its open connections stay or end.
     #[serde(with = "as_pairs")]
     pub endpoints: BTreeMap<EndpointId, EndpointState>,
-    /// TCP connections to a lost endpoint are closed: `when_backend_down = "close"`.
+    /// The proxy closes the TCP connections to a backend address that is down, in maintenance or
+    /// removed: `when_backend_down = "close"`.
     pub closes_lost: bool,
     /// How long the health checks may need to mark the backends in use as down, so that another one
     /// replaces them. The proxy retries a client's connection for that long. Zero if there is no
@@ -68,28 +69,30 @@ mod as_pairs {
     }
 }
 
-/// What becomes of the open connections of an endpoint. The best case comes first.
+/// What happens to the open connections to one address of a backend. The best case comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum EndpointState {
-    /// Connections and UDP sessions stay.
+    /// The backend's address is in service, so its TCP connections and UDP sessions stay.
     Alive,
     /// The endpoint is down, in maintenance or removed. UDP sessions leave it, and TCP connections
     /// are closed with [`Pool::closes_lost`].
     Lost,
-    /// The endpoint is a backup, and an earlier backend has returned. Its connections are closed.
+    /// The address belongs to a backup backend, and a backend that comes before it is up again. The
+    /// connections to the address are closed.
     Replaced,
 }
 
 impl Pool {
-    /// The state of the endpoint that a connection uses. A reload can rename a backend, so an
-    /// unknown one has the best state of the backends at its address.
+    /// Whether the open connections to a backend's address stay or end. A reload can rename a
+    /// backend, so an unknown one gets the best state of the backends at the same address.
     pub fn state_of(&self, endpoint: EndpointId) -> EndpointState {
         let known = self.endpoints.get(&endpoint).copied();
         known.unwrap_or_else(|| self.state_at(endpoint.address))
     }
 
-    /// The best state of the backends at `address`. `Lost` if there is none, because no health
-    /// check would notice that the server is down.
+    /// Whether the open connections to `address` stay or end: the best state of the backends at
+    /// that address. `Lost` if there is none, because no health check would notice that the server
+    /// is down.
     pub fn state_at(&self, address: SocketAddr) -> EndpointState {
         let first = EndpointId::new(address, BackendId(0));
         let last = EndpointId::new(address, BackendId(u64::MAX));
@@ -97,7 +100,7 @@ impl Pool {
         states.min().unwrap_or(EndpointState::Lost)
     }
 
-    /// Whether the TCP connections of an endpoint in this state are closed.
+    /// Whether the proxy closes the TCP connections to a backend's address that is in this state.
     pub fn closes(&self, state: EndpointState) -> bool {
         match state {
             EndpointState::Alive => false,
@@ -106,7 +109,8 @@ impl Pool {
         }
     }
 
-    /// Replaces an old daemon's pool of `service` by that of the `running` daemon.
+    /// Replaces this pool of `service` by that of the `running` daemon. An old daemon does that
+    /// after an upgrade, while it finishes its connections.
     ///
     /// If the running daemon lacks the service, waiting clients get no backend. A reload may have
     /// renamed the service, so open connections stay at each address that any service still has.
@@ -129,7 +133,8 @@ impl Pool {
         *self = next;
     }
 
-    /// The backends of [`endpoints_in_use`](Self::endpoints_in_use).
+    /// The backends that a new client may be sent to; see
+    /// [`endpoints_in_use`](Self::endpoints_in_use).
     pub fn backends_in_use(&self) -> BTreeSet<BackendId> {
         let endpoints = self.endpoints_in_use().into_iter();
         endpoints.map(|id| id.backend).collect()
@@ -146,13 +151,16 @@ impl Pool {
         }
     }
 
-    /// [`Balance::waits_for_verdict`], unless the backends in use have no health check.
+    /// Whether a client whose connect has failed stays with its backend until the health check
+    /// marks that backend as down. This is [`Balance::waits_for_verdict`], unless the backends in
+    /// use have no health check or no other backend could replace them.
     pub fn waits_for_verdict(&self) -> bool {
         self.balance.waits_for_verdict() && !self.verdict_time.is_zero()
     }
 
-    /// The endpoints that a new client may be sent to. If it waits for a verdict, the list ends with
-    /// the first one that has no connection limit.
+    /// The backend addresses that a new client may be sent to. If clients stay with the first
+    /// backend until it is marked as down (`balance = "first"`), the addresses after the first one
+    /// without a connection limit are left out.
     pub fn endpoints_in_use(&self) -> BTreeSet<EndpointId> {
         self.reachable_endpoints(self.waits_for_verdict())
     }
@@ -172,7 +180,7 @@ impl Pool {
 /// An address of a backend that may receive new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolTarget {
-    /// The backend's id.
+    /// The id of the backend to which this address belongs.
     pub backend: BackendId,
     /// Where the backend listens.
     pub address: SocketAddr,
@@ -192,7 +200,8 @@ pub struct PoolTarget {
 }
 
 impl PoolTarget {
-    /// A checked target without a connection limit or a PROXY header.
+    /// Creates a target whose health check has a result, without a connection limit or a PROXY
+    /// header.
     pub fn new(backend: BackendId, address: SocketAddr, weight: u16) -> Self {
         Self {
             backend,
@@ -205,7 +214,7 @@ impl PoolTarget {
         }
     }
 
-    /// The backend and its address.
+    /// The id of this target: the pair of its address and its backend.
     pub fn endpoint(&self) -> EndpointId {
         EndpointId::new(self.address, self.backend)
     }
@@ -222,7 +231,8 @@ impl Service {
         std::iter::once(others).chain(backups.into_iter().map(|backup| vec![backup]))
     }
 
-    /// Builds the pool from the first group that has a backend that is up or unchecked. A backend
+    /// Builds the pool: the backends that get the service's new clients. These are the regular
+    /// backends if one of them is up or unchecked, and otherwise the first such backup. A backend
     /// that a failed connection has ejected still counts as up. Otherwise one client would go to a
     /// backup and stay there, and a database would have two writers.
     pub(crate) fn pool(&self, settings: &ServiceSettings) -> Pool {
@@ -288,8 +298,9 @@ impl Service {
         }
     }
 
-    /// Calculates [`Pool::verdict_time`]. Even a backend that is down counts as a possible
-    /// replacement, because a database replica fails its check until it is promoted.
+    /// Calculates [`Pool::verdict_time`]: how long the health checks may need to mark the backends
+    /// in use as down, or zero if no backend could replace them. Even a backend that is down counts
+    /// as a possible replacement, because a database replica fails its check until it is promoted.
     fn verdict_time(&self, pool: &Pool) -> Duration {
         let endpoints = pool.reachable_endpoints(pool.balance.waits_for_verdict());
         let in_use: BTreeSet<_> = endpoints.into_iter().map(|id| id.backend).collect();
@@ -309,8 +320,10 @@ impl Service {
         times.max().unwrap_or_default()
     }
 
-    /// For a service with one writer: whether `holder` sends clients to another group of backends
-    /// than this node would. `false` while either node lacks a verdict.
+    /// Whether the VIP's `holder` sends clients to other backends than this node would, for example
+    /// to a backup instead of the primary. Only for a service that allows one writer, which is one
+    /// that closes connections both when a backend goes down and when one returns. `false` while
+    /// either node lacks a verdict.
     pub(crate) fn has_other_writer(&self, settings: &ServiceSettings, holder: MemberId) -> bool {
         if !(settings.closes_when_backend_down && settings.closes_when_backend_returns) {
             return false;
@@ -437,10 +450,12 @@ fn parts(backend: &Backend, balance: Balance) -> Vec<Part> {
     endpoints.filter_map(part).collect()
 }
 
-/// The result of [`parts`] for `balance = "source"`. An address keeps its clients while it is
-/// unchecked or ejected. Only UDP leaves an ejected one, because most sessions don't get the ICMP
-/// error. An address that is down doesn't pass its fraction on to the others: they would draw
-/// clients from healthy servers.
+/// Divides a backend's weight among its addresses, like [`split_weight_among_addresses`], but for
+/// `balance = "source"`.
+///
+/// An address keeps its clients while it is unchecked, or ejected by a failed connection. Only UDP
+/// leaves an ejected one, because most sessions don't get the ICMP error. An address that is down
+/// doesn't pass its fraction on to the others: they would draw clients from healthy servers.
 fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
     let has_clients = |endpoint: &&Endpoint| match endpoint.verdict() {
         _ if backend.admin() != AdminState::Ready => false,
@@ -472,8 +487,8 @@ fn hashed_parts(backend: &Backend, is_udp: bool) -> Vec<Part> {
     preferred.filter(has_clients).map(part).collect()
 }
 
-/// The [`PoolTarget::instance`] of each endpoint. Those that are down count too, so that the others
-/// keep their numbers.
+/// Numbers the backend addresses that share an IP address, from 0; see [`PoolTarget::instance`].
+/// Those that are down count too, so that the others keep their numbers.
 fn number_instances(backends: &[&Backend]) -> BTreeMap<EndpointId, u16> {
     let mut counts = BTreeMap::<IpAddr, u16>::new();
     let mut instances = BTreeMap::new();

@@ -1,7 +1,8 @@
 //! The backends that a node has *lost*, and the part of a service that it still reaches.
 //!
-//! A backend is lost on a node when all its checks there have failed for 15 s, while another running
-//! node is steady for it. The node still serves with its other backends, so no extra checks hurry this.
+//! A backend is lost on a node when all its checks there have failed for 15 s, while another
+//! running node is *steady* for it: no check of it has failed or been late there for five minutes.
+//! The node still serves with its other backends, so no extra checks hurry this.
 //!
 //! The health views show which backends are down on only some nodes. A node that is steady for such a
 //! backend advertises that. So the advertisements of nodes that agree have nothing about backends.
@@ -12,23 +13,29 @@ use super::{Backend, Service};
 use crate::members::Members;
 use crate::model::{AdminState, BackendSet, CheckFailure, MemberId, Time, Verdict};
 
-/// How long all checks of a backend have to fail on one node, and pass on another, for a loss.
+/// How long all health checks of a backend have to fail on one node, and pass on another, before
+/// the backend counts as lost on the first node. That can lower its priority.
 pub(super) const LOSS_TIME: Duration = Duration::from_secs(15);
 
-/// How many of a service's backends a node reaches. Only those count that would get clients on some node.
+/// How many of a service's backends would get clients on some node, and how many of these one node
+/// has *lost*: their health checks keep failing there while they pass on another node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// The backends that count, including the lost ones. It may be 0 if none is lost.
+    /// The number of the service's backends that would get clients on some node, including the lost
+    /// ones. It may be left at 0 if none is lost.
     pub total: u32,
-    /// The backends that the node has lost; `total` at most.
+    /// The number of backends whose checks keep failing on the node while they pass on another;
+    /// `total` at most.
     pub lost: u32,
 }
 
-/// The other running nodes, whose views and advertisements decide about this node's losses.
+/// The other running nodes. Their verdicts and advertisements show which backends are down only on
+/// this node.
 #[derive(Clone, Copy)]
 pub(crate) struct Peers<'a> {
     pub(crate) members: &'a Members,
-    /// This node's configuration file. A position in a list of backends has a meaning only with it.
+    /// The hash of this node's configuration file. Nodes advertise backends by their position in
+    /// the file, so only the lists of nodes with the same file can be read.
     pub(crate) file: [u8; 8],
     pub(crate) now: Time,
 }
@@ -40,7 +47,8 @@ impl Peers<'_> {
         running.any(|(id, _)| backend.views().get(id) == verdict)
     }
 
-    /// Whether another running node advertises that it is steady for the backend at `position`.
+    /// Whether another running node advertises that its health checks of the backend at `position`
+    /// pass reliably: none has failed or been late for five minutes, or since its start.
     fn has_steady_node(self, service: &Service, position: usize) -> bool {
         self.members.alive_or_suspect(self.now).any(|(_, member)| {
             let theirs = member.advertisement();
@@ -49,7 +57,8 @@ impl Peers<'_> {
         })
     }
 
-    /// Whether a member advertises that it has lost the backend at `position`.
+    /// Whether `member` advertises that it has lost the backend at `position`: the backend's health
+    /// checks keep failing there while they pass on another node.
     pub(crate) fn has_lost(self, member: MemberId, service: &Service, position: usize) -> bool {
         self.members.get(member).is_some_and(|member| {
             let theirs = member.advertisement();
@@ -59,16 +68,18 @@ impl Peers<'_> {
     }
 }
 
-/// What this node derives from its differences to the other nodes about one service.
+/// The summary of a service's backends that are down on this node but up on another.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Losses {
     pub(super) reach: Reach,
-    /// A backend that counts is down only here, and its checks haven't failed for [`LOSS_TIME`] yet.
+    /// A backend that would get clients on another node is down here, but its checks haven't failed
+    /// for [`LOSS_TIME`] yet.
     pub(super) is_pending: bool,
 }
 
 impl Service {
-    /// Decides which backends are lost on this node. Returns whether anything has changed.
+    /// Decides which of the service's backends this node has *lost*: those whose health checks have
+    /// failed here for 15 s while they pass on another node. Returns whether anything has changed.
     pub(super) fn update_losses(&mut self, peers: Peers<'_>) -> bool {
         let before = std::mem::take(&mut self.losses);
         if self.tally.disputed == 0 && self.tally.lost == 0 {
@@ -95,7 +106,9 @@ impl Service {
         has_changed || self.losses != before
     }
 
-    /// Whether the backend at `position` is lost on this node from now on.
+    /// Whether the backend at `position` has to count as lost on this node. That begins when its
+    /// health checks have failed here for 15 s while they pass reliably on another node. It ends
+    /// when the backend is up here, or down for the others.
     fn is_lost(&self, position: usize, peers: Peers<'_>) -> bool {
         let backend = &self.backends[position];
         if backend.verdict() != Verdict::Down {
@@ -123,8 +136,9 @@ impl Service {
         settings.has_no_check || self.is_udp && settings.has_indirect_check && is_refused
     }
 
-    /// The positions of the backends that would get clients on some node: those of the first group that
-    /// any node reaches. So a node that has lost that whole group gains nothing by a `backup`.
+    /// The positions of the backends that would get clients on some node: the regular backends that
+    /// are up on any node, or else the first such `backup`. So a node that has lost all regular
+    /// backends gains no priority by reaching a backup.
     fn counted_backends(&self, is_lost: impl Fn(usize) -> bool, peers: Peers<'_>) -> Vec<usize> {
         let mut counted = Vec::new();
         let mut first_backup = None;
@@ -154,23 +168,27 @@ impl Service {
         counted
     }
 
-    /// The part of the service that this node reaches, as of the last decision.
+    /// How many of the service's backends would get clients on some node, and how many of these
+    /// fail their checks on this node but not on another, as of the last update.
     pub(crate) fn reach(&self) -> Reach {
         self.losses.reach
     }
 
-    /// The part of the service that another node reaches, by its advertisement.
+    /// How many of the service's backends would get clients on some node, and how many of these
+    /// `member` advertises as lost, because their checks fail there but not on another node.
     pub(crate) fn reach_of(&self, member: MemberId, peers: Peers<'_>) -> Reach {
         let is_lost = |position| peers.has_lost(member, self, position);
         count_lost(&self.counted_backends(is_lost, peers), is_lost)
     }
 
-    /// Whether a backend is down only on this node, and may count as lost in a few seconds.
+    /// Whether a backend is down on this node and up on another, but for less than the 15 s after
+    /// which that lowers this node's priority.
     pub(crate) fn has_pending_loss(&self) -> bool {
         self.losses.is_pending
     }
 
-    /// Adds the backends that this node has lost to a set.
+    /// Adds the backends to `set` whose health checks keep failing on this node while they pass on
+    /// another.
     pub(super) fn collect_lost(&self, set: &mut BackendSet) {
         if self.tally.lost == 0 {
             return;
@@ -182,7 +200,8 @@ impl Service {
         }
     }
 
-    /// Adds the backends to a set that are down on another node, while this one is steady for them.
+    /// Adds the backends to `set` that are down on another node, while their health checks have
+    /// passed here for 15 s and none has failed or been late lately.
     pub(super) fn collect_steady(&self, set: &mut BackendSet, peers: Peers<'_>) {
         if self.tally.disputed == 0 {
             return;
@@ -200,7 +219,8 @@ impl Service {
     }
 }
 
-/// The reach of a node, from the positions of the backends that count.
+/// Counts the backends at the positions in `counted`, and those among them for which `is_lost` is
+/// true.
 fn count_lost(counted: &[usize], is_lost: impl Fn(usize) -> bool) -> Reach {
     let lost = counted.iter().filter(|position| is_lost(**position));
     Reach {

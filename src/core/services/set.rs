@@ -22,14 +22,14 @@ use crate::model::{
 pub(crate) struct Services {
     #[serde(skip)]
     me: MemberId,
-    /// The services, in the file's order.
+    /// The services, in the order of the configuration file.
     pub(crate) list: Vec<Service>,
     pub(crate) checks: BTreeMap<CheckId, Health>,
     /// Tracked services and checks that a reload has added.
     added: Vec<Tracked>,
     #[serde(skip)]
     positions: Arc<Positions>,
-    /// The next decision orders a health check of all backends at once.
+    /// The next update orders an immediate health check of all backends.
     #[serde(skip)]
     is_check_due: bool,
 }
@@ -94,7 +94,7 @@ impl Services {
         // The driver opens the listeners of a new service before the reload. So a new service
         // listens if all present ones do.
         let listening = self.are_listening();
-        let round_complete = self.is_round_complete();
+        let sweep_complete = self.is_round_complete();
         let mut before: BTreeMap<_, _> = self
             .list
             .drain(..)
@@ -103,7 +103,7 @@ impl Services {
         for settings in &settings.services {
             self.list.push(match before.remove(&settings.id) {
                 Some(service) => service.reloaded(settings, self.me),
-                None => Service::added(settings, listening, round_complete),
+                None => Service::added(settings, listening, sweep_complete),
             });
         }
         self.positions = Positions::of(&self.list);
@@ -175,12 +175,13 @@ impl Services {
         report(id, change, effects);
     }
 
-    /// Ejects an address after a client's connection to it has failed, and orders a health check at
-    /// once, which shows whether it is down.
+    /// Ejects a backend's address after a client's connection to it has failed, so that other
+    /// addresses are preferred. Also orders a health check at once, which shows whether the address
+    /// is down.
     ///
     /// If that was the service's last usable backend, all backends that still count as up are
-    /// checked. Only the holder has clients, so their failures can't be compared with other nodes.
-    /// Its health checks can.
+    /// checked. Only the VIP's holder has clients, so their failures can't be compared with other
+    /// nodes. Its health checks can.
     pub(crate) fn eject(
         &mut self,
         id: BackendId,
@@ -221,8 +222,9 @@ impl Services {
         }
     }
 
-    /// Prefers other addresses after a client's connect to one has been overdue, and orders a health
-    /// check of it at once. Late is not failed: the service is as healthy as before.
+    /// Records that a client's connect to a backend's address takes too long. The proxy then
+    /// prefers other addresses, and the backend is checked at once. A late connect is no failure,
+    /// so the service is as healthy as before.
     pub(crate) fn record_overdue_connect(
         &mut self,
         id: BackendId,
@@ -236,8 +238,9 @@ impl Services {
         }
     }
 
-    /// Uses an ejected or overdue address again, because a client has been connected to it. So a
-    /// service has no fault on a node that keeps connecting clients.
+    /// Records that a client has been connected to a backend's address. If the address was avoided
+    /// after a failed or slow connect, it is used again. So a service doesn't count as failed on a
+    /// node that keeps connecting clients.
     pub(crate) fn record_connection(
         &mut self,
         id: BackendId,
@@ -324,7 +327,8 @@ impl Services {
         }
     }
 
-    /// Decides which backends this node has lost.
+    /// Decides for each service which backends this node has *lost*: those whose health checks have
+    /// failed here for 15 s while they pass on another node.
     pub(crate) fn update_losses(&mut self, peers: Peers<'_>, effects: &mut Effects) {
         for service in &mut self.list {
             if service.update_losses(peers) {
@@ -333,7 +337,9 @@ impl Services {
         }
     }
 
-    /// See [`Extension::lost_backends`](crate::Extension::lost_backends).
+    /// The backends whose health checks keep failing on this node while they pass on another, for
+    /// this node's advertisement. See
+    /// [`Extension::lost_backends`](crate::Extension::lost_backends).
     pub(crate) fn lost_backends(&self) -> BackendSet {
         let mut set = BackendSet::default();
         for service in &self.list {
@@ -342,7 +348,9 @@ impl Services {
         set
     }
 
-    /// See [`Extension::steady_backends`](crate::Extension::steady_backends).
+    /// The backends that are down on another node while their health checks pass reliably on this
+    /// one, for this node's advertisement. See
+    /// [`Extension::steady_backends`](crate::Extension::steady_backends).
     pub(crate) fn steady_backends(&self, peers: Peers<'_>) -> BackendSet {
         let mut set = BackendSet::default();
         for service in &self.list {
@@ -351,7 +359,8 @@ impl Services {
         set
     }
 
-    /// The part of a tracked service that this node reaches. A check has no backends to lose.
+    /// How many backends of a tracked service count for its weight, and how many of them are down
+    /// on this node but not on another. Both are 0 for a `[[check]]`, which has no backends.
     pub(crate) fn reach(&self, tracked: Tracked) -> Reach {
         match tracked {
             Tracked::Service(id) => self.get(id).map(Service::reach).unwrap_or_default(),
@@ -370,8 +379,8 @@ impl Services {
             .min()
     }
 
-    /// Lets the next decision order a health check of all backends. That happens once, however many
-    /// VIPs ask for it.
+    /// Makes the next update order an immediate health check of all backends. That happens once,
+    /// however many VIPs ask for it.
     pub(crate) fn request_checks(&mut self) {
         self.is_check_due = true;
     }
@@ -386,10 +395,11 @@ impl Services {
         effects.check_backends(backends.map(Backend::id));
     }
 
-    /// Checks a service's backends for a comparison with another node.
+    /// Checks a service's backends at once, to find out whether a failure on one node affects
+    /// another node, too.
     ///
-    /// That node's clients may have found a UDP port closed, which then fails its checks of any type.
-    /// So this node has to test the port, too.
+    /// The other node's clients may have found a UDP port closed, which then fails its checks of
+    /// any type. So this node has to test the port, too.
     pub(crate) fn repeat_checks(&self, id: ServiceId, effects: &mut Effects) {
         let udp = self.get(id).filter(|service| service.is_udp);
         let backends = udp.into_iter().flat_map(Service::backends);
@@ -404,7 +414,8 @@ impl Services {
         self.check_now(|service| service == id, effects);
     }
 
-    /// Checks every backend at once. This node isn't ready before all results are there.
+    /// Starts a sweep: an immediate health check of every backend. This node isn't ready to hold
+    /// VIPs before all results have arrived.
     pub(crate) fn start_round(&mut self, effects: &mut Effects) {
         self.list.iter_mut().for_each(Service::start_round);
         self.check_now(|_| true, effects);
@@ -441,13 +452,14 @@ impl Services {
             || self.list.iter().any(|service| service.tally.reached > 0)
     }
 
-    /// Whether any backend is down or ejected.
+    /// Whether any backend of any service is down, or ejected by a client's failed connection.
     pub(crate) fn has_failed_backend(&self) -> bool {
         self.list.iter().any(|service| service.tally.failed > 0)
     }
 
-    /// Whether this node's verdict on any backend differs from that of `member` without being
-    /// confirmed; see [`Backend::has_unconfirmed_verdict`].
+    /// Whether this node's verdict (up or down) on any backend differs from that of `member`, and
+    /// rests on fewer than `rise` or `fall` equal results; see
+    /// [`Backend::has_unconfirmed_verdict`].
     pub(crate) fn has_unconfirmed_verdict(&self, member: MemberId) -> bool {
         let unconfirmed = self
             .list
@@ -482,7 +494,7 @@ impl Services {
         }
     }
 
-    /// Whether a reload has added a service or check, and it has no result yet.
+    /// Whether `tracked` is a service or check that a reload has added, and that has no result yet.
     pub(crate) fn awaits_first_result(&self, tracked: Tracked) -> bool {
         self.added.contains(&tracked) && self.result(tracked).verdict == Verdict::Unknown
     }
@@ -503,7 +515,7 @@ impl Services {
         self.list.get_mut(*self.positions.services.get(&id)?)
     }
 
-    /// A backend, and its service.
+    /// The backend with this id, and the service to which it belongs.
     pub(crate) fn backend(&self, id: BackendId) -> Option<(&Service, &Backend)> {
         let (service, position) = *self.positions.backends.get(&id)?;
         Some((&self.list[service], &self.list[service].backends[position]))

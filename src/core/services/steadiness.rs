@@ -11,14 +11,19 @@ use serde::{Deserialize, Serialize};
 use super::CheckRun;
 use crate::model::Time;
 
-/// An address is steady when no check of it has failed or been late for this long.
+/// A backend's address counts as steady when none of its health checks has failed or been late for
+/// this long.
 const STEADY_TIME: Duration = Duration::from_secs(300);
-/// A check is late if it takes this much longer than twice its usual time. A lost SYN costs a second.
+/// A health check is late if it takes this much longer than twice its usual time. That detects a
+/// lost SYN, which costs a second.
 const LATE_MARGIN: Duration = Duration::from_millis(200);
-/// A check that differs by less than this from the usual time isn't recorded.
+/// A successful health check whose duration differs by less than this from the usual one needn't be
+/// recorded.
 const PRECISION: Duration = Duration::from_millis(20);
 
-/// The history of the health checks of one address. A new one is steady.
+/// The history of the health checks of one backend address: their usual duration, and whether one
+/// has failed or been late in the last five minutes. Without a history the address counts as
+/// steady.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Steadiness {

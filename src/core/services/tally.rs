@@ -1,4 +1,5 @@
-//! The numbers of a service's backends in each state. With them, a decision reads no backend.
+//! The numbers of a service's backends in each state. With them, the control loop needn't iterate
+//! over the backends.
 
 use super::Backend;
 
@@ -9,13 +10,16 @@ pub(crate) struct Tally {
     pub(crate) usable: usize,
     /// The backends that wait for their first health check.
     pub(crate) unchecked: usize,
-    /// The backends with an address that is up and not ejected.
+    /// The number of backends with an address that is up, and not ejected by a client's failed
+    /// connection.
     pub(crate) reached: usize,
-    /// The backends whose addresses are all down or ejected.
+    /// The number of backends whose addresses are all down, or ejected by a client's failed
+    /// connection.
     pub(crate) failed: usize,
     /// The usable backends that have passed their latest health check.
     pub(crate) passing: usize,
-    /// The backends that have not been checked since the round of health checks started.
+    /// The number of backends that have had no health check since the current sweep (one check of
+    /// every backend) began.
     pub(crate) awaited: usize,
     /// The backends whose verdict is not confirmed by `rise` or `fall` equal results.
     pub(crate) unconfirmed: usize,
@@ -23,7 +27,8 @@ pub(crate) struct Tally {
     pub(crate) starting_slowly: usize,
     /// The backends that are up for one member and down for another. This node counts as a member.
     pub(crate) disputed: usize,
-    /// The backends that this node has lost; see [`Backend::is_lost`].
+    /// The number of backends whose checks keep failing on this node while they pass on another;
+    /// see [`Backend::is_lost`].
     pub(crate) lost: usize,
 }
 
@@ -37,7 +42,7 @@ impl Tally {
         self.counts_of(backend).for_each(|count| *count -= 1);
     }
 
-    /// The counters of the states in which a backend is.
+    /// The counters that include `backend`: one for each state that it is in.
     fn counts_of(&mut self, backend: &Backend) -> impl Iterator<Item = &mut usize> {
         let counts = [
             (&mut self.usable, backend.is_usable()),

@@ -24,9 +24,10 @@ use crate::model::{Cause, Time, VipId, VipState};
 pub(crate) struct Addition {
     pub(super) addresses: Arc<[IpAddr]>,
     pub(crate) election: Election,
-    /// Why the kernel can't have the added addresses; `None` if it can.
+    /// Why this node can't configure the addresses that the reload has added; `None` if it can.
     ineligibility: Option<Cause>,
-    /// The guard has removed the addresses, and their votes are not returned yet.
+    /// The guard process has removed the added addresses, and this node has yet to return the
+    /// majority's votes for them.
     has_released: bool,
 }
 
@@ -40,8 +41,9 @@ impl Addition {
         }
     }
 
-    /// Runs one round of the election for the added addresses. `of_vip` is the situation of the VIP
-    /// itself. Returns whether the addresses can now become part of this node's hold of the VIP.
+    /// Updates the separate election for the addresses that a reload has added to a VIP. `of_vip`
+    /// is the input of the VIP's own election. Returns whether this holder has acquired the
+    /// addresses, so that they can become part of the VIP.
     pub(super) fn update(
         &mut self,
         holds_vip: bool,
@@ -62,7 +64,8 @@ impl Addition {
         self.election.hold().is_some() && situation.granted_until() >= of_vip.granted_until()
     }
 
-    /// Handles a report of the guard about the added addresses.
+    /// Passes a report of the guard process about the addresses that a reload has added, such as
+    /// the result of a probe, to their election.
     pub(super) fn record(
         &mut self,
         report: VipReport,
@@ -102,7 +105,8 @@ impl Addition {
         self.carry_out(situation.vip, outputs);
     }
 
-    /// Requests or returns the votes for the addresses.
+    /// Requests the other nodes' votes for the addresses that a reload has added, or gives the
+    /// votes back when this node has released the addresses.
     pub(super) fn update_votes(&mut self, vip: VipId, quorum: &mut Quorum, now: Time) {
         if std::mem::take(&mut self.has_released) {
             self.addresses
@@ -112,13 +116,15 @@ impl Addition {
         quorum.set_intent(&self.addresses, self.election.intent(), (vip, NO_TERM), now);
     }
 
-    /// Whether the guard has no order for the addresses, and this node requests no votes for them.
+    /// Whether this node neither has nor tries to acquire the addresses that a reload has added:
+    /// the guard process has no order for them, and no votes are requested.
     pub(super) fn is_idle(&self) -> bool {
         self.election.public_state() != VipState::Active && self.election.intent() == Intent::None
     }
 
-    /// The situation for the election of the added addresses, under the VIP's second id. No member
-    /// advertises that id, so only probes and votes decide this election.
+    /// The input for the election of the addresses that a reload has added. It is a copy of the
+    /// VIP's own input, with these addresses and a second id. No member advertises that id, so only
+    /// probes and votes decide this election.
     fn situation<'a>(&self, of_vip: &Situation<'a>) -> Situation<'a> {
         Situation {
             vip: of_vip.vip.counterpart(),

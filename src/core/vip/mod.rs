@@ -1,5 +1,7 @@
-//! One VIP on this node. It passes the results of the policy to the election, and those of the
-//! election to the VIP's state and its ring. `STATES.md` specifies the states.
+//! The state of one VIP on this node. This module passes the results of the policy to the election.
+//! From the election's results it derives what happens to the VIP's addresses and connections
+//! (`presence`), and to which node their packets are passed on (`ring`). `STATES.md` specifies the
+//! states.
 //!
 //! ```text
 //!   policy ── eligibility, rank, hand-over ──> election ── release ──> presence ──> ring
@@ -35,16 +37,17 @@ use crate::model::{
 use crate::node::{Context, Sample};
 use crate::policy::{self, Candidacy, Candidate, Decision, SavedCandidate};
 
-/// Each VIP is decided at least this often, even without news.
+/// The control loop updates each VIP at least this often, even without a new input.
 const LONGEST_REST: Duration = Duration::from_secs(1);
 
-/// All state of one VIP on this node: its policy, its election, its ring and its connections.
+/// All state of one VIP on this node: the node's rank, the election, and the handling of the VIP's
+/// addresses and connections.
 #[derive(Debug, Clone)]
 pub struct VipInstance {
     pub(crate) candidate: Candidate,
     pub(crate) election: Election,
-    /// The addresses that the election covers: the configured ones, except those in `addition`,
-    /// which a reload has added.
+    /// The addresses that the VIP's election covers: the configured ones, except those that a
+    /// reload has just added. Those are in `addition`.
     addresses: Arc<[IpAddr]>,
     pub(crate) addition: Option<Addition>,
     pub(crate) ring_view: RingView,
@@ -59,20 +62,22 @@ pub struct VipInstance {
     /// An operator offers the VIP to a machine outside the cluster: this node releases it when
     /// another machine announces the address.
     pub(crate) is_offered: bool,
-    /// Set if the holder has to announce the VIP after the next decision. `true` restarts even a
-    /// series of announcements that has just begun.
+    /// Set if the holder has to announce the VIP by ARP or ND after the next update. `Some(true)`
+    /// restarts even a series of announcements that has just begun.
     announcement: Option<bool>,
     /// When this holder announces the VIP again because a silent member has used its address; see
-    /// [`defend_against`](Self::defend_against).
+    /// [`defend_address_against`](Self::defend_address_against).
     defends_at: Option<Time>,
-    /// Actions for the driver. The core takes them after each call.
+    /// The actions for this VIP that the control loop has yet to carry out. The core takes them
+    /// after each call.
     pub(crate) outputs: Vec<Output>,
-    /// This node's resignation, set when the guard has removed the addresses. The core takes it,
-    /// gives it its id, and sends it.
+    /// The message that this node has given the VIP up, set when the guard process has removed the
+    /// addresses. The core takes the message, gives it an id, and sends it to the other nodes.
     pub(crate) resignation: Option<Resignation>,
 }
 
-/// What the new daemon of an upgrade needs to continue with a VIP without a transition.
+/// The state of one VIP that the old daemon passes to the new one in an upgrade, so that the VIP
+/// stays where it is.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedVip {
@@ -91,9 +96,10 @@ impl SavedVip {
     }
 }
 
-/// Decisions and events.
+/// The methods that change a VIP's state: its updates, and the handling of the guard's reports.
 impl VipInstance {
-    /// A VIP whose first hold on this node has a term above `last_term`.
+    /// Creates the state of a VIP that this node doesn't hold yet. Each hold of a VIP has a number,
+    /// its term. This node's first one will be above `last_term`.
     pub(crate) fn new(settings: VipSettings, last_term: u32) -> Self {
         Self {
             addresses: settings.addresses.as_slice().into(),
@@ -114,7 +120,8 @@ impl VipInstance {
         }
     }
 
-    /// The state for the new daemon of an upgrade. Call this right after the hold was renewed.
+    /// Returns the VIP's state for the new daemon of an upgrade. Call this right after the lease of
+    /// the VIP's addresses was renewed.
     pub(crate) fn save(&self, context: &Context<'_>) -> SavedVip {
         SavedVip {
             election: self.election.save(&self.situation(context)),
@@ -140,7 +147,8 @@ impl VipInstance {
         }
     }
 
-    /// Applies new settings. Returns whether the guard needs other addresses.
+    /// Applies the VIP's settings from a new configuration. Returns whether its addresses have
+    /// changed, so that the guard process needs the new ones.
     pub(crate) fn reload(&mut self, settings: VipSettings, now: Time) -> bool {
         let has_changed = settings.addresses != self.settings().addresses;
         // A port that leaves `local_ports` is served only by the holder from now on.
@@ -191,7 +199,8 @@ impl VipInstance {
         }
     }
 
-    /// Handles a report of the guard about the added addresses.
+    /// Handles a report of the guard process about the addresses that a reload has added to the
+    /// VIP.
     pub(crate) fn record_addition(&mut self, report: VipReport, context: &Context<'_>) {
         let situation = self.situation(context);
         if let Some(addition) = &mut self.addition {
@@ -239,7 +248,8 @@ impl VipInstance {
         }
     }
 
-    /// This node's results of the VIP's indicators that have no separate runs. A witness has none.
+    /// Returns this node's present results for the VIP's gateway, default routes, ports and
+    /// listeners. Empty on a witness, a node that only votes.
     pub(crate) fn measure(&mut self, context: &Context<'_>) -> Vec<Sample> {
         // The guard of a witness has no VIPs, so it reports neither their interfaces nor their gateways.
         if context.node.settings.witness {
@@ -249,7 +259,8 @@ impl VipInstance {
         self.candidate.measure(term, context)
     }
 
-    /// Makes the decisions of a round. `rebalance_target` is the node that should get this VIP, so
+    /// Makes this VIP's decisions for one round of the control loop: rank, election, hand-over, and
+    /// the handling of its connections. `rebalance_target` is the node that should get this VIP, so
     /// that equal nodes hold equally many.
     pub(crate) fn update(&mut self, rebalance_target: Option<MemberId>, context: &Context<'_>) {
         let order = self
@@ -350,7 +361,9 @@ impl VipInstance {
         self.outputs.push(Output::Order(self.id(), order));
     }
 
-    /// Orders the guard to remove the addresses from the interface, or to hide them.
+    /// Orders the guard process to remove the VIP's addresses from the interface. If connections
+    /// may continue here, the addresses are hidden instead: they stay, but without ARP or ND
+    /// replies.
     fn release(&mut self, is_planned: bool, context: &Context<'_>) {
         self.presence = self
             .presence
@@ -427,8 +440,8 @@ impl VipInstance {
         }
     }
 
-    /// Handles the guard's report that it doesn't have the addresses any more, or could not add
-    /// them.
+    /// Handles the guard's report that the VIP's addresses are no longer on the interface, or that
+    /// it could not add them.
     pub(crate) fn hold_lost(&mut self, cause: Cause, context: &Context<'_>) {
         self.candidate.record_lost_addresses(cause, context.now);
         // Update the eligibility first. The cause of the loss, such as a link that went down, may
@@ -439,8 +452,9 @@ impl VipInstance {
         });
     }
 
-    /// Handles the guard's report that it has sent the probe that was ordered at `requested_at`.
-    /// `senders` are other machines that have just probed the address themselves.
+    /// Handles the guard's report that it has sent the ARP or ND probe for the VIP that was ordered
+    /// at `requested_at`. `senders` are other machines that have just probed the address
+    /// themselves.
     pub(crate) fn address_probed(
         &mut self,
         requested_at: Time,
@@ -462,8 +476,9 @@ impl VipInstance {
         }
     }
 
-    /// Handles the guard's report that another machine has answered a probe for the address, or has
-    /// announced it.
+    /// Handles the guard's report that the machine `mac` has answered a probe for the VIP's
+    /// address, or has announced the address. `by_ip` is true if the address has also answered an
+    /// ICMP echo request, so that the packet isn't forged.
     pub(crate) fn address_answered(&mut self, mac: Mac, by_ip: bool, context: &Context<'_>) {
         self.in_election(context, |election, situation| {
             election.address_answered(mac, by_ip, situation);
@@ -483,11 +498,11 @@ impl VipInstance {
         }
     }
 
-    /// Announces the VIP, because another machine uses its address.
+    /// Announces the VIP by ARP or ND, because the machine `mac` uses its address.
     ///
-    /// When a split ends, the ARP packet of the other holder can arrive before its advertisement.
-    /// That node isn't in the ring yet, so its clients would come here and get a reset. Therefore
-    /// a silent member first gets the time for an advertisement.
+    /// When a split brain ends, the ARP packet of the other holder can arrive before its
+    /// advertisement. This node doesn't pass packets on to that one yet, so its clients would come
+    /// here and get a reset. Therefore a silent member first gets the time for an advertisement.
     fn defend_against(&mut self, mac: Mac, context: &Context<'_>) {
         let Context {
             now, members, node, ..
@@ -500,13 +515,15 @@ impl VipInstance {
         }
     }
 
-    /// Requests an announcement of the VIP, because clients may have learned another machine's MAC
-    /// address. It is sent if this node holds the VIP after the next decision.
+    /// Requests an ARP or ND announcement of the VIP, because clients may have learned another
+    /// machine's MAC address. It is sent if this node holds the VIP after the next update.
+    /// `restart` restarts even a series of announcements that has just begun.
     pub(crate) fn announce(&mut self, restart: bool) {
         *self.announcement.get_or_insert(restart) |= restart;
     }
 
-    /// Handles the guard's report that the kernel refuses to hide the addresses.
+    /// Handles the guard's report that the kernel refuses to hide the VIP's addresses, which is to
+    /// keep them without answering ARP or ND. The node then gives the addresses up.
     pub(crate) fn record_refusal(&mut self, context: &Context<'_>) {
         if self.is_hidden() {
             self.presence = Presence::refused(context.now);
@@ -514,28 +531,30 @@ impl VipInstance {
     }
 }
 
-/// What the core, the driver and the status read.
+/// The methods that read a VIP's state, for the control loop and the status.
 impl VipInstance {
     pub(crate) fn settings(&self) -> &VipSettings {
         &self.candidate.settings
     }
 
-    /// The id, the same on every node.
+    /// The VIP's id, which is the same on every node.
     pub fn id(&self) -> VipId {
         self.settings().id
     }
 
-    /// The name, which operator overrides refer to.
+    /// The VIP's configured name, by which operators' commands refer to it.
     pub fn name(&self) -> &str {
         &self.settings().name
     }
 
-    /// The addresses that a hold of this node covers.
+    /// The addresses that this node has while it holds the VIP. They exclude those that a reload
+    /// has added and that are still acquired separately.
     pub fn addresses(&self) -> &[IpAddr] {
         &self.addresses
     }
 
-    /// The addresses that a reload has added, and that a hold of this node doesn't cover yet.
+    /// The addresses that a reload has added to the VIP, and that are still acquired separately
+    /// from its other addresses.
     pub fn added_addresses(&self) -> &[IpAddr] {
         self.addition
             .as_ref()
@@ -558,23 +577,25 @@ impl VipInstance {
         self.candidate.link.unwrap_or_default()
     }
 
-    /// The state as RFC 9568 names it.
+    /// The VIP's state on this node, as VRRP (RFC 9568) names it: Initialize, Backup or Active.
     pub fn state(&self) -> VipState {
         self.election.public_state()
     }
 
-    /// This node's priority and eligibility.
+    /// This node's effective priority for the VIP, and whether its tracked services and checks let
+    /// it hold the VIP.
     pub fn candidacy(&self) -> Candidacy {
         self.candidate.candidacy
     }
 
-    /// The term of the current hold, or the highest term that any node has advertised.
+    /// The VIP's term, a number that grows with each new hold: that of this node's hold, or else
+    /// the highest that any node has advertised.
     pub fn term(&self) -> u32 {
         self.election.term()
     }
 
-    /// When the guard removes the addresses unless the hold is renewed. `None` if this node doesn't
-    /// hold the VIP, or is releasing it.
+    /// When the guard process removes the VIP's addresses unless the daemon renews their lease.
+    /// `None` if this node doesn't hold the VIP, or is releasing it.
     pub fn hold_until(&self) -> Option<Time> {
         self.election.hold().map(|(_, until)| until)
     }
@@ -589,7 +610,8 @@ impl VipInstance {
         self.election.holder(&self.situation(context))
     }
 
-    /// Whether the kernel has the addresses without a hold.
+    /// Whether the kernel has the VIP's addresses but answers no ARP or ND for them. That lets a
+    /// node serve connections without being the holder.
     pub fn is_hidden(&self) -> bool {
         self.presence.is_hidden()
     }
@@ -612,12 +634,14 @@ impl VipInstance {
         self.presence.awaits_first_count(&self.resets, now)
     }
 
-    /// This node's place in the ring of the nodes that have connections of the VIP.
+    /// This node's place in the ring, the chain of the nodes that have connections of the VIP:
+    /// above all, the node to which it passes the packets of unknown connections.
     pub fn ring(&self) -> Ring {
         self.ring_view.ring
     }
 
-    /// How the guard spreads new connections over the nodes.
+    /// How the guard process spreads the VIP's new connections over the nodes, with
+    /// `active = "all"`.
     pub fn shares(&self) -> &Shares {
         &self.ring_view.shares
     }
@@ -627,17 +651,20 @@ impl VipInstance {
         &self.ring_view.serving
     }
 
-    /// Whether the test packets of the node that would pass packets to this one fail to arrive.
+    /// Whether the test packets fail to arrive from the node that would pass the VIP's packets on
+    /// to this one.
     fn misses_packets(&self) -> bool {
         self.ring_view.peer.is_some() && self.ring_view.is_reached == Some(false)
     }
 
-    /// Whether this node gets no share, because the packets that the holder spreads don't arrive.
+    /// Whether this node gets no clients despite `active = "all"`, because the test packets that
+    /// the holder passes on to it don't arrive.
     pub fn misses_spread_packets(&self) -> bool {
         self.settings().is_all_active && self.misses_packets()
     }
 
-    /// This node's MTU in bytes, if the spread check fails only for packets of that size.
+    /// This node's MTU in bytes, if test packets of that size don't arrive from the node that
+    /// passes the VIP's packets on, while smaller ones do.
     pub fn blocked_mtu(&self) -> Option<u16> {
         if self.misses_packets() {
             self.ring_view.blocked_mtu
@@ -646,13 +673,15 @@ impl VipInstance {
         }
     }
 
-    /// Whether a planned move from this node resets connections that should continue.
+    /// Whether a planned move from this node would reset connections that should continue, because
+    /// the nodes can't pass the VIP's packets on to each other.
     pub fn cannot_drain(&self) -> bool {
         let vip = self.settings();
         vip.drains() && (self.ring_view.is_refused || !vip.is_all_active && self.misses_packets())
     }
 
-    /// The VIP's indicators that are proven to fail on this node and to pass on another eligible one.
+    /// The VIP's checks and other measurements that are confirmed to fail on this node and to pass
+    /// on another eligible one.
     pub fn own_failures(&self) -> &[Indicator] {
         &self.candidate.disadvantage.indicators
     }
@@ -677,8 +706,8 @@ impl VipInstance {
         context.node.paths.host.full_vips.contains(&self.id())
     }
 
-    /// Whether new clients of the VIP reach this node: it has a share, or no node has one and it
-    /// is the holder.
+    /// Whether new clients of the VIP reach this node: it has a share of them with
+    /// `active = "all"`, or it is the holder and no node has a share.
     pub fn gets_clients(&self) -> bool {
         let is_only_holder = self.state() == VipState::Active && self.serving_nodes().is_empty();
         self.ring_view.serves || is_only_holder
@@ -692,14 +721,15 @@ impl VipInstance {
         self.presence.is_in_ring() || self.settings().is_all_active && self.holds_or_acquires()
     }
 
-    /// Whether this node has failed the path checks at the end of its last hold, and nothing has shown
-    /// a repair since. False while it holds the VIP.
+    /// Whether this backup's ports failed the path checks when it last held the VIP, and nothing
+    /// has shown a repair since. `POLICY.md` calls such a node *marked*. False while it holds the
+    /// VIP.
     pub fn is_marked(&self) -> bool {
         self.state() != VipState::Active && self.candidate.path.is_marked()
     }
 
-    /// The addresses whose program this node lacked at the end of its last hold, and still lacks. Empty
-    /// with `notify`, which may stop the program of a backup.
+    /// The addresses of `local_ports` at which no program listened when this backup last held the
+    /// VIP, and still none does. Empty with `notify`, which may stop the program of a backup.
     pub fn lost_listeners(&self) -> Vec<SocketAddr> {
         if self.has_notify() || !self.is_marked() {
             return Vec::new();
@@ -798,8 +828,8 @@ impl VipInstance {
         )
     }
 
-    /// Until when rounds may skip [`update`](Self::update) unless an input or the deadline wakes
-    /// the VIP. That is `now` if its state isn't stable.
+    /// Until when the control loop may skip [`update`](Self::update), unless an input arrives or
+    /// the VIP's deadline passes. That is the present time if the VIP's state isn't stable.
     pub(crate) fn rests_until(&self, context: &Context<'_>) -> Time {
         let is_stable = self.election.is_stable(&self.situation(context))
             && self.candidate.is_stable(context)

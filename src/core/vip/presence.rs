@@ -22,43 +22,50 @@ use crate::model::{Cause, MemberId, ServiceId, Time, Tracked, VipSettings, Weigh
 use crate::node::Context;
 use crate::policy::Contribution;
 
-/// How long a node keeps the addresses at least after it has cut connections, so that the resets
-/// can leave.
+/// The shortest time for which a node keeps a VIP's addresses after it has reset their connections.
+/// The kernel can't send the TCP resets without the addresses.
 const RESET_TIME: Duration = Duration::from_millis(300);
-/// With `active = "all"`, how long a candidate waits before it asks the guard again for addresses
-/// that the kernel has refused.
+/// With `active = "all"`, how long an eligible node waits before it asks the guard process again
+/// for a VIP's addresses, after the kernel has refused to hide them from ARP and ND.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What this node does with a VIP's addresses and connections. An upgrade passes it on, so the
 /// names are part of the saved state.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum Presence {
-    /// The kernel doesn't have the addresses. A candidate may serve from `retry_at` on.
+    /// The kernel doesn't have the VIP's addresses. With `active = "all"`, an eligible node may add
+    /// them from `retry_at` on.
     Absent { retry_at: Time },
-    /// This node answers ARP and ND, and serves all ports.
+    /// This node holds the VIP: it answers ARP and ND, and serves all ports.
     Holding,
-    /// The hold has ended abruptly. Its connections need a reset once another node has the VIP.
+    /// This node has lost the VIP abruptly, and the kernel doesn't have the addresses. The
+    /// remaining connections need a reset once another node has the VIP.
     Lost,
-    /// With `active = "all"`: this node is eligible, and gets a share unless it is worse than
-    /// another one. After a pause it resets nothing before `paused_until`.
+    /// With `active = "all"`: this node isn't the holder, but is eligible, and gets a share of the
+    /// clients unless it is worse than another node. After a network outage it resets no connection
+    /// of a remote client before `paused_until`.
     Serving { paused_until: Time },
     /// This node's network has failed, perhaps only for a moment. It may get the VIP back before
     /// `until`, so all connections are kept.
     Paused { until: Time, drain: Drain },
-    /// The connections of services and at `local_ports` continue through the ring.
+    /// This node gets no new clients. The open connections of services and at `local_ports`
+    /// continue, because the new holder passes their packets on to this node.
     Draining(Drain),
-    /// The kernel has the addresses only so that the resets of all connections can leave.
+    /// The kernel has the VIP's addresses only so that it can send TCP resets for all remaining
+    /// connections.
     Resetting { since: Time },
 }
 
-/// The timers of the connections that outlast a hold or a share.
+/// The timers for the connections that stay open on this node after it has stopped getting a VIP's
+/// new clients.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Drain {
-    /// The start of each `drain_timeout`.
+    /// When the draining began. The `drain_timeout` of the VIP and of each service counts from
+    /// then.
     since: Time,
-    /// After a fault: when this node stops waiting for a holder. `None` once there is one, because
-    /// the connections then continue through the ring.
+    /// If this node has released the VIP because of a fault: when it stops waiting for another node
+    /// to take the VIP. `None` once one has, because that node passes the connections' packets on.
     ends_at: Option<Time>,
     /// The services whose connections are cut: their `drain_timeout` is over, or they allow one
     /// writer and the holder uses another backend.
@@ -66,13 +73,14 @@ pub(super) struct Drain {
     expired: BTreeSet<ServiceId>,
 }
 
-/// What the transitions depend on, apart from the node's state.
+/// The inputs of the state machine for a VIP's addresses and connections, apart from those that all
+/// VIPs of the node share.
 #[derive(Clone, Copy)]
 pub(super) struct Facts<'a> {
     pub(super) vip: &'a VipSettings,
-    /// Why this node isn't eligible.
+    /// Why this node isn't eligible for the VIP; `None` if it is.
     pub(super) ineligibility: Option<Cause>,
-    /// The reason is a network fault, which may only be a pause.
+    /// This node isn't eligible because it has lost the VIP's network, perhaps only for a moment.
     pub(super) lacks_network: bool,
     /// The other node that holds the VIP.
     pub(super) holder: Option<MemberId>,
@@ -81,7 +89,7 @@ pub(super) struct Facts<'a> {
     pub(super) ring_works: bool,
     /// This node has taken the VIP from a silent holder that may still return.
     pub(super) awaits_holder: bool,
-    /// When and why this node's last hold has ended.
+    /// When and why this node last released the VIP.
     pub(super) released: Option<(Time, Cause)>,
 }
 
@@ -93,7 +101,8 @@ impl Presence {
         paused_until: Time::ZERO,
     };
 
-    /// The state after the kernel has refused to hide the addresses.
+    /// The state after the kernel has refused to keep the VIP's addresses without answering ARP or
+    /// ND: the node has no addresses, and may try again in 2 s.
     pub(super) fn refused(now: Time) -> Self {
         Self::Absent {
             retry_at: now + RETRY_INTERVAL,
@@ -113,7 +122,8 @@ impl Presence {
         )
     }
 
-    /// Since when this node has had the addresses only for connections from before.
+    /// Since when this node has kept the VIP's addresses only to drain or reset its remaining
+    /// connections. `None` in the other states.
     pub(super) fn leaving_since(&self) -> Option<Time> {
         match self {
             Self::Paused { drain, .. } | Self::Draining(drain) => Some(drain.since),
@@ -122,7 +132,8 @@ impl Presence {
         }
     }
 
-    /// The state after the election has released the VIP.
+    /// The state of the VIP's addresses and connections after this node has released the VIP. After
+    /// a planned move (`is_planned`), the open connections drain.
     pub(super) fn after_release(
         &self,
         is_planned: bool,
@@ -155,7 +166,8 @@ impl Presence {
         }
     }
 
-    /// Makes the transitions that are due, and cuts the services whose time is over.
+    /// Makes the state transitions that are due, and orders the proxy to close the connections of
+    /// the services whose draining is over.
     pub(super) fn update(
         &mut self,
         resets: &Resets,
@@ -183,7 +195,8 @@ impl Presence {
         }
     }
 
-    /// The transition that is due. The election begins and ends Holding.
+    /// The state to which this one has to change now; `None` if it stays. Only the VIP's election
+    /// begins and ends `Holding`.
     fn next(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Option<Self> {
         let now = context.now;
         let is_stopping = context.node.stop.is_some_and(|stop| now >= stop.cuts_at);
@@ -207,7 +220,10 @@ impl Presence {
             Self::Paused { .. } | Self::Draining(_) if is_stopping => Some(resetting),
             Self::Paused { until, drain } if now >= *until => Some(Self::Draining(drain.clone())),
             Self::Paused { drain, .. } => drain.is_overdue(now).then_some(Self::Lost),
+            // No connection can continue if the holder can't pass its packets on to this node, or
+            // if the VIP has no port whose connections drain.
             Self::Draining(_) if !facts.ring_works || !facts.vip.drains() => Some(resetting),
+            // All `drain_timeout`s are over, so no connection may stay.
             Self::Draining(_) if cuts.services && cuts.programs.local_ports => Some(resetting),
             Self::Draining(drain) => {
                 // New connections can begin until all clients have learned the new holder.
@@ -220,7 +236,8 @@ impl Presence {
         }
     }
 
-    /// The connections that have to end in this state.
+    /// The kinds of the VIP's connections that this node has to close or reset in its present
+    /// state.
     pub(super) fn cuts(&self, resets: &Resets, facts: Facts<'_>, context: &Context<'_>) -> Cuts {
         let now = context.now;
         let vip = facts.vip;
@@ -272,7 +289,8 @@ impl Presence {
         cuts
     }
 
-    /// Whether connections continue here after a move, and their first count is about to arrive.
+    /// Whether the VIP has just begun to drain on this node, and the first count of its open
+    /// connections is about to arrive. This is true for 300 ms at most.
     pub(super) fn awaits_first_count(&self, resets: &Resets, now: Time) -> bool {
         let is_new = self
             .leaving_since()
@@ -286,7 +304,9 @@ impl Drain {
         self.ends_at.is_some_and(|at| now >= at)
     }
 
-    /// Stops waiting for a holder if there is one, and cuts the services that have just expired.
+    /// Stops waiting for another node to take the VIP if one has. Orders the proxy to close the
+    /// connections of each service whose `drain_timeout` has just ended, or that allows one writer
+    /// while the holder uses another backend.
     fn update(&mut self, facts: Facts<'_>, context: &Context<'_>, outputs: &mut Vec<Output>) {
         if facts.holder.is_some() && !facts.lacks_network {
             self.ends_at = None;
@@ -311,8 +331,8 @@ impl Drain {
     }
 }
 
-/// How long a node keeps the addresses after a fault while no other node holds the VIP. `None` if
-/// it gives them up at once.
+/// How long a node that has released a VIP because of a fault keeps the addresses, for its open
+/// connections, while no other node holds the VIP. `None` if it gives them up at once.
 fn time_without_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Duration> {
     let vip = facts.vip;
     match facts.ineligibility? {
@@ -326,8 +346,10 @@ fn time_without_holder(facts: Facts<'_>, context: &Context<'_>) -> Option<Durati
     }
 }
 
-/// Until when a node waits for its network, if it has lost the VIP's addresses and then its own ones.
-/// A restart of the network service removes both, and the guard reports the VIP's first.
+/// Until when a node keeps its connections while it waits for its network, if another program has
+/// removed the VIP's addresses and the network has then failed. `None` otherwise. A restart of the
+/// network service looks like that: it removes all addresses, and the guard process reports the
+/// VIP's first.
 fn end_of_network_restart(facts: Facts<'_>, context: &Context<'_>) -> Option<Time> {
     let (released_at, cause) = facts.released?;
     let ends_at = released_at + context.node.timing.hang_timeout;

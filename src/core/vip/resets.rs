@@ -10,40 +10,48 @@ use crate::guard::Reset;
 use crate::model::timing::ARP_CONVERGENCE;
 use crate::model::{Time, VipId};
 
-/// The time between two orders.
+/// The time after which the order to reset and count a VIP's connections is repeated.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The time between two counts right after connections were cut. Each count repeats the reset,
-/// because clients reconnect to this node until the new holder has announced the VIP.
+/// The time between two orders to reset and count a VIP's connections, right after the first one.
+/// The reset is repeated this often because clients reconnect to this node until the new holder has
+/// announced the VIP.
 const CUT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a node waits for a count. None arrives if a worker of the proxy hangs.
+/// How long a node waits for the count of a VIP's open connections. None arrives if a worker of the
+/// proxy hangs.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Which connections of a VIP on this node have to end.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Cuts {
-    /// The proxy's connections, also those of services that a reload has removed.
+    /// The proxy has to close its connections at the VIP, also those of services that a reload has
+    /// removed.
     pub(super) services: bool,
     pub(super) programs: Reset,
 }
 
-/// What was ordered and confirmed for the connections of one VIP.
+/// The progress of ending one VIP's connections on this node: which resets are wanted, which the
+/// guard process has confirmed, and how many connections remain.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Resets {
     wanted: Cuts,
-    /// When `wanted` has last changed.
+    /// When the set of connections that have to end (`wanted`) last changed.
     changed_at: Time,
-    /// The resets that the guard has carried out, and that are still in effect.
+    /// The kinds of connections that the guard process has reset, and that need no further reset.
     pub(super) confirmed: Reset,
-    /// When the latest order was given. `None` if the next one is due at once.
+    /// When the latest order to reset and count connections was given. `None` if the next one is
+    /// due at once.
     ordered_at: Option<Time>,
     /// The number of open connections, by the latest count since this node has stopped serving.
     pub(super) connections: Option<u64>,
-    /// A count has finished since the latest order, so the proxy has carried that order out.
+    /// A count of the connections has arrived since the latest order to reset them, so the proxy
+    /// has carried that order out.
     is_counted: bool,
 }
 
 impl Resets {
-    /// Orders the `wanted` cuts if some are owed. With `counts`, the order is repeated in any case.
+    /// Adds the orders to end the `wanted` kinds of connections to `outputs`, and repeats them at
+    /// intervals until the guard process has confirmed them. With `counts` the orders are repeated
+    /// after that too, because each one also counts the open connections.
     pub(super) fn order(
         &mut self,
         vip: VipId,
@@ -80,13 +88,15 @@ impl Resets {
         });
     }
 
-    /// Makes the next order due at once, because a new guard has started.
+    /// Makes the next order to reset and count connections due at once. A new guard process needs
+    /// that, because the old one may not have carried the last order out.
     pub(crate) fn repeat(&mut self) {
         self.ordered_at = None;
     }
 
-    /// Records that the kernel may have lacked the addresses for a while. Clients on this node may
-    /// have connected to another node meanwhile.
+    /// Records that the kernel may have lacked the VIP's addresses for a while. Clients on this
+    /// node may have connected to the VIP on another node meanwhile, so their connections need a
+    /// new reset.
     pub(crate) fn record_gap(&mut self) {
         self.confirmed.stranded = false;
     }
@@ -104,13 +114,15 @@ impl Resets {
         self.wanted.programs & self.confirmed != self.wanted.programs
     }
 
-    /// Whether the latest order has found no open connection.
+    /// Whether the count after the latest order has arrived, and has found no open connection of
+    /// the VIP.
     pub(super) fn is_empty(&self) -> bool {
         self.is_counted && self.connections == Some(0)
     }
 
-    /// Whether the resets for `cuts` have left, which they can't without the addresses. A node that
-    /// `is_stopping` doesn't wait for a guard without end.
+    /// Whether the connections in `cuts` have been reset, so that the node may remove the VIP's
+    /// addresses. The kernel can't send resets without the addresses. A node that `is_stopping`
+    /// waits for the guard's confirmation for 2 s at most.
     pub(super) fn are_done(&self, cuts: Cuts, is_stopping: bool, now: Time) -> bool {
         let is_late = now.since(self.changed_at) > COUNT_TIMEOUT;
         let is_confirmed = !self.is_owed() || is_late && is_stopping;

@@ -1,4 +1,4 @@
-//! The nodes that have connections of one VIP, and those that get new ones.
+//! The ring of one VIP: which nodes have connections of it, and which nodes get new ones.
 //!
 //! The *ring* consists of all nodes whose kernels accept the VIP's packets: the holder, old holders
 //! with open connections, and with `active = "all"` each candidate. A node passes a packet of a
@@ -21,7 +21,8 @@
 //! only its network has paused, its connections continue.
 //!
 //! A hypervisor can drop the packets that nodes pass on, because their source is the client's
-//! address. So a node checks that before it needs the ring: see [`RingView::works`].
+//! address. So a node checks that before it needs the ring: see
+//! [`RingView::can_pass_packets`].
 
 use std::time::Duration;
 
@@ -36,44 +37,52 @@ use crate::model::{Cause, Mac, MemberId, Time, VipAdvertisement, VipId, VipSetti
 use crate::node::Context;
 use crate::policy::ShareRank;
 
-/// When a member of the ring has been silent for this many of its intervals, the ring is *in
-/// doubt*: the other nodes stop resetting unknown connections, which may be that member's.
+/// When a node that has connections of the VIP has been silent for this many of its advertisement
+/// intervals, the other nodes stop resetting unknown connections, which may be that node's. The
+/// ring (the chain of these nodes) is then *in doubt*.
 const DOUBT_INTERVALS: u32 = 2;
-/// When a member of the ring has been silent for this many of its intervals, the other nodes stop
-/// passing packets to it. That is one interval after [`DOUBT_INTERVALS`], so that by then no node
-/// resets its connections.
+/// When a node that has connections of the VIP has been silent for this many of its advertisement
+/// intervals, the other nodes stop passing packets to it. That is one interval after
+/// [`DOUBT_INTERVALS`], so that by then no node resets its connections.
 const SKIP_INTERVALS: u32 = 3;
-/// The connections of a silent member of the ring aren't reset for `SHORTEST_TIMEOUT` or its
-/// `hang_timeout`, whichever is longer, plus `LATE_RETURN`. It may still return.
+/// The connections of a node that has fallen silent aren't reset by the other nodes for
+/// `SHORTEST_TIMEOUT` or its `hang_timeout`, whichever is longer, plus `LATE_RETURN`. The node may
+/// still return.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(3);
 const LATE_RETURN: Duration = Duration::from_secs(1);
-/// With `active = "all"`, a node gets new connections only after it has been in the ring for this
-/// many intervals, so that all other nodes know of it.
+/// With `active = "all"`, a node gets new connections only after it has accepted the VIP's packets
+/// for this many advertisement intervals, so that all other nodes have learned of it.
 const JOIN_INTERVALS: u32 = 2;
 
-/// This node's state in the ring of one VIP: the chain of the nodes that have its connections.
+/// This node's view of the *ring* of one VIP: the chain of the nodes that have connections of it.
+/// Each of them passes the packets of connections that it doesn't have to the next one.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RingView {
-    /// Since when this node is in the ring.
+    /// Since when this node has been in the ring, the chain of the nodes whose kernels accept the
+    /// VIP's packets. `None` while it isn't.
     joined_at: Option<Time>,
-    /// This node gets new connections. Only with `active = "all"`.
+    /// This node gets a share of the VIP's new connections. Always false without `active = "all"`.
     pub(super) serves: bool,
     /// The kernel refuses the firewall rules that pass packets on to the next node.
     pub(crate) is_refused: bool,
-    /// The node that passes packets on to this one, or would do so after a move.
+    /// The MAC address of the node that passes the VIP's packets on to this one, or would do so
+    /// after a move. This node expects test packets from it.
     #[serde(skip)]
     pub(crate) peer: Option<Mac>,
-    /// Whether the test packets of `peer` arrive here. `None` before the first result.
+    /// Whether the test packets of `peer`, the node that passes the VIP's packets on to this one,
+    /// arrive here. `None` before the first result.
     pub(super) is_reached: Option<bool>,
-    /// This node's MTU, if only smaller test packets arrive.
+    /// This node's MTU in bytes, if test packets of that size from `peer` are lost and smaller ones
+    /// arrive.
     pub(super) blocked_mtu: Option<u16>,
     /// With `announce = "route"`: until when the guard keeps the VIP's route announced.
     pub(crate) routed_until: Option<Time>,
     /// This node has taken the VIP from a holder that fell silent, and that may still return.
     #[serde(skip)]
     pub(super) awaits_holder: bool,
-    /// The MAC addresses of the other nodes in the ring.
+    /// The MAC addresses of the other nodes in the ring, the chain of the nodes that have
+    /// connections of the VIP.
     others: Vec<Mac>,
     #[serde(skip)]
     pub(crate) ring: Ring,
@@ -88,21 +97,23 @@ pub(crate) struct RingView {
     pub(super) deadline: Option<Time>,
 }
 
-/// What the ring needs to know of this node's election and policy.
+/// This node's state for one VIP, as far as it decides whether the node passes the VIP's packets on
+/// and gets a share of its new connections.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RingRole {
     pub(super) mac: Mac,
     /// This node holds the VIP, or is about to.
     pub(super) holds: bool,
-    /// When this node's hold has begun.
+    /// When this node got the VIP. `None` if it doesn't hold the VIP.
     pub(super) held_since: Option<Time>,
-    /// This node's kernel has the addresses without a hold.
+    /// This node's kernel has the VIP's addresses but answers no ARP or ND for them, because the
+    /// node isn't the holder.
     pub(super) is_hidden: bool,
     pub(super) is_candidate: bool,
-    /// Another candidate has fewer faults.
+    /// Another eligible node is confirmed to have fewer faults than this one.
     pub(super) is_worse: bool,
-    /// This node may be worse than another, or isn't measured yet. It keeps its share of the
-    /// clients if it has one, but doesn't get one.
+    /// This node may have more faults than another, or its ports aren't checked yet. It keeps its
+    /// share of the clients if it has one, but doesn't get a new one.
     pub(super) may_be_worse: bool,
     /// How many tracked checks don't pass on this node; see [`VipAdvertisement::failed_checks`].
     pub(super) failed_checks: u8,
@@ -111,9 +122,9 @@ pub(super) struct RingRole {
 }
 
 impl RingView {
-    /// Whether the ring works, so that connections can continue on this node while another one
-    /// holds the VIP. Without a result of the test packets that is assumed; a later failure ends
-    /// the draining.
+    /// Whether the nodes can pass the VIP's packets on, so that connections can continue on this
+    /// node while another one holds the VIP. Before the test packets have a result, this is
+    /// assumed. A later failure ends the draining.
     pub(super) fn works(&self) -> bool {
         !self.is_refused && self.is_reached != Some(false)
     }
@@ -126,8 +137,9 @@ impl RingView {
         };
     }
 
-    /// Puts the ring in doubt after a process pause, so that no unknown connection is reset for a
-    /// while. The other nodes may have taken this one out of their ring meanwhile.
+    /// Records that this process was paused for `late`. After a pause of an advertisement interval
+    /// or more, this node resets no unknown connection for a while. The other nodes may have
+    /// stopped passing packets to it meanwhile.
     pub(crate) fn record_pause(&mut self, late: Duration, context: &Context<'_>) {
         let interval = context.node.timing.interval;
         if late >= interval && !self.others.is_empty() {
@@ -137,8 +149,9 @@ impl RingView {
         }
     }
 
-    /// Derives the ring and the shares from the members' advertisements, and adds the orders for
-    /// the guard to `outputs`.
+    /// Derives from the members' advertisements to which node this one passes the packets of
+    /// unknown connections, and which nodes get new connections. Adds the resulting orders for the
+    /// guard process to `outputs`.
     pub(super) fn update(
         &mut self,
         vip: &VipSettings,
@@ -205,8 +218,8 @@ impl RingView {
         self.update_route(vip, context, outputs);
     }
 
-    /// The other nodes of the ring, including those that have fallen silent recently and may
-    /// return.
+    /// Collects the other nodes that have connections of the VIP, including those that have fallen
+    /// silent recently and may return. Also sets the timers for the silent ones.
     fn others<'a>(&mut self, vip: VipId, role: RingRole, context: &Context<'a>) -> Vec<Other<'a>> {
         let now = context.now;
         let members = context.members;
@@ -356,8 +369,9 @@ impl RingView {
                 .is_none_or(|quorum| quorum.count_present(members, now) >= quorum.voters().needed())
     }
 
-    /// Renews or withdraws the route of a node that serves a routed VIP. Each order lasts only as
-    /// long as a hold would, so that the route of a hung daemon ends.
+    /// Renews or withdraws this node's route for a VIP with `announce = "route"`, depending on
+    /// whether the node gets new connections. Each order to the guard process expires like a
+    /// holder's lease, so that the route of a hung daemon ends.
     fn update_route(
         &mut self,
         vip: &VipSettings,
@@ -383,18 +397,19 @@ impl RingView {
     }
 }
 
-/// Another member of the ring.
+/// Another node in the VIP's ring, the chain of the nodes that have connections of the VIP.
 struct Other<'a> {
     id: MemberId,
     vip: &'a VipAdvertisement,
     is_doubted: bool,
     is_skipped: bool,
-    /// The member gets new connections. One that only other nodes receive doesn't for long, because
-    /// this node would not learn of its drain.
+    /// The member gets new connections. If only other nodes receive its advertisements, this soon
+    /// becomes false, because this node would not learn of its drain.
     has_share: bool,
 }
 
-/// The node whose test packets this one expects. That is the holder, or on
+/// The MAC address of the node whose test packets this one expects. They show whether the network
+/// delivers the VIP's packets that one node passes on to another. That node is the holder, or on
 /// the holder its likely successor. Only alive nodes count: a silent one would fail the test
 /// although it may only pause.
 fn peer(
@@ -423,8 +438,8 @@ fn peer(
     best.map(|other| other.vip.mac)
 }
 
-/// When any member last received an advertisement of `id`. With that time, neither lost datagrams
-/// nor a firewall between two nodes change the ring.
+/// When any other member last received an advertisement of the node `id`. With that time, neither
+/// lost datagrams nor a firewall between two nodes make this node stop passing packets to `id`.
 fn last_seen_by_others(id: MemberId, context: &Context<'_>) -> Time {
     let receipts = context
         .members

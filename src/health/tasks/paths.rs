@@ -22,9 +22,9 @@ use chinthe_core::CheckFailure;
 use chinthe_wire::path_check;
 
 /// A path fails after this many failed attempts in a row. At a packet loss of 20 % that happens in
-/// one of a billion rounds.
+/// one of a billion runs of the check.
 const ATTEMPTS: u32 = 20;
-/// The number of attempts in each round after that.
+/// The number of attempts in each run of the check while the path is failing.
 const ATTEMPTS_WHILE_FAILING: u32 = 3;
 /// A path to several backends is lossy if this many attempts of a sample fail. Each attempt gets
 /// the next backend.
@@ -34,7 +34,8 @@ const SAMPLE_ATTEMPTS: u32 = 30;
 const BACKEND_ATTEMPTS: usize = 3;
 /// The time from one attempt to the next.
 const ATTEMPT_TIME: Duration = Duration::from_millis(75);
-/// The time for the last attempt of a round, which is enough for a distant or busy machine.
+/// The time for the last attempt of a run of the check, which is enough for a distant or busy
+/// machine.
 const LAST_ATTEMPT_TIME: Duration = Duration::from_millis(400);
 
 /// The check of one address.
@@ -71,7 +72,7 @@ pub enum PathSource {
     /// An address of a VIP that this node holds.
     Vip(IpAddr),
     /// An own address of this node, and the hop limit by which the ring's rules choose the way: see
-    /// [`path_check::HOP_LIMIT`]. All attempts of a round have the same port, so that a router
+    /// [`path_check::HOP_LIMIT`]. All attempts of one run have the same port, so that a router
     /// sends them to the same node. The check chooses it.
     Own(SocketAddr, u8),
 }

@@ -240,22 +240,22 @@ impl Record {
     }
 
     fn answered(&mut self, tag: u8, answerer: String, now: Instant) {
-        let Some(round) = self
+        let Some(answerers) = self
             .rounds
             .get_mut(&tag)
-            .filter(|round| round.len() < MOST_ANSWERERS)
+            .filter(|answerers| answerers.len() < MOST_ANSWERERS)
         else {
             return;
         };
-        if !round.contains(&answerer) {
-            round.push(answerer.clone());
-            if round.len() > 1 {
-                self.double_answers += u64::from(round.len() == 2);
+        if !answerers.contains(&answerer) {
+            answerers.push(answerer.clone());
+            if answerers.len() > 1 {
+                self.double_answers += u64::from(answerers.len() == 2);
                 remember(
                     &mut self.doubles,
                     DoubleAnswer {
                         at: now,
-                        answerers: round.clone(),
+                        answerers: answerers.clone(),
                     },
                 );
             }

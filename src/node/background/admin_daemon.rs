@@ -1,5 +1,5 @@
-//! The admin server's interface to the daemon. Queries read the latest snapshot, and changes go to
-//! the driver.
+//! The admin server's interface to the daemon. Queries read the latest snapshot of the node's
+//! state, and requests for changes go to the control loop.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,11 +29,11 @@ use chinthe_report::telemetry::{
 };
 use chinthe_wire::service_id;
 
-/// How long a request for the list of connections waits for a silent proxy worker, old daemon or
-/// control loop.
+/// How long a request for the list of connections waits for a reply from a proxy worker, from the
+/// control loop, or from an old daemon that still runs after an upgrade.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(2);
-/// A status request reuses a snapshot that is younger than this, so that a flood of requests can't
-/// keep the control loop busy.
+/// A status request reuses a snapshot of the node's state that is younger than this, so that a
+/// flood of requests can't keep the control loop busy.
 const FRESH: Duration = Duration::from_millis(5);
 
 pub(crate) struct AdminDaemon {
@@ -50,6 +50,7 @@ pub(crate) struct AdminDaemon {
 impl Daemon for AdminDaemon {
     fn refresh(&self) -> oneshot::Receiver<()> {
         match self.observer.snapshot() {
+            // The sender of this channel is dropped, so the caller doesn't wait.
             Some(snapshot) if clock::now().since(snapshot.now) < FRESH => oneshot::channel().1,
             _ => self.driver.ask(Notification::Refresh),
         }

@@ -38,16 +38,20 @@ use chinthe_report::status::{APPLY_COMMAND, diff_command};
 use chinthe_report::telemetry::Event;
 use chinthe_wire::{random, secret_id};
 
-/// How long the other nodes may take to answer the check step. It includes the time for their checks.
+/// How long `reload --cluster` waits for the other nodes to check their configuration files. It
+/// includes the time in which they try out the health checks of those files.
 const CHECK_TIMEOUT: Duration =
     chinthe_health::trial::TIME_LIMIT.saturating_add(Duration::from_secs(6));
-/// How long the other nodes may take to answer the apply step.
+/// How long `reload --cluster` waits for the other nodes to report that they have applied their
+/// configuration files.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often invalid files are read again.
+/// How often configuration files that a reload has refused are read again, to see whether they have
+/// become valid.
 const VALIDITY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Configuration files that have passed this node's checks, and wait for the apply step.
+/// Configuration files that this node has accepted in the first step of `reload --cluster` (check).
+/// They are kept for the second step (apply).
 struct CheckedFiles {
     files: Files,
     node: String,
@@ -58,10 +62,12 @@ struct CheckedFiles {
     read_at: Instant,
 }
 
-/// The result of a check step that no node has refused.
+/// The result of the first step of `reload --cluster`, if no node has refused its configuration
+/// files.
 struct Accepted {
     own: CheckedFiles,
-    /// The other nodes that take part, each with the digest of its files.
+    /// The other nodes that take part in the cluster reload: each node's name, and the digest of
+    /// the configuration that it has checked.
     expected: BTreeMap<String, String>,
     left_out: Vec<String>,
     warnings: Vec<Failure>,
@@ -75,7 +81,8 @@ impl CheckedFiles {
             .collect()
     }
 
-    /// Whether this node and the one that has answered would refuse each other's messages.
+    /// Whether the cluster secrets in these files and those of the node that has sent `answer` are
+    /// incompatible, so that one node would reject the other's messages.
     fn has_other_secret_than(&self, answer: &Answer) -> bool {
         let own = self.secret_ids();
         let theirs = &answer.secret_ids;
@@ -89,10 +96,11 @@ impl CheckedFiles {
 /// answers them.
 pub(crate) struct ClusterReload<'a> {
     reloads: &'a Reloads,
-    /// When the files of the latest reload were read. Files that were read earlier are stale, and
-    /// are read again before they are applied.
+    /// When the configuration files of the latest reload were read. Checked files that were read
+    /// before this time are stale, and are read again before they are applied.
     latest_read: Cell<Instant>,
-    /// Notified when this node's files fail a check step.
+    /// Notified when `reload --cluster` or `apply` has refused this node's configuration files. It
+    /// wakes the task that reads them again until they are valid.
     refused: Notify,
 }
 
@@ -111,8 +119,10 @@ impl<'a> ClusterReload<'a> {
         self.latest_read.set(Instant::now());
     }
 
-    /// Reloads all nodes except those in `without`, or none if one refuses its files.
-    /// With `is_tried` the checks don't run.
+    /// Reloads the configuration on all nodes except those in `without`, or on none if one refuses
+    /// its files. `by` names the operator, and `force` reloads in spite of a predicted outage.
+    /// `is_tried` means that `chinthe apply` has already tried out the files' health checks, so
+    /// they don't run again.
     pub(crate) async fn run(
         &self,
         by: String,
@@ -184,8 +194,8 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    /// The nodes whose checked files have another `admin.listen` or `admin.socket` than `config`.
-    /// That is allowed, but can be a mistake.
+    /// The names of the nodes whose new configuration has another `admin.listen` or `admin.socket`
+    /// than `config`. That is allowed, but can be a mistake.
     async fn nodes_with_other_admin_listeners(
         &self,
         config: &Config,
@@ -197,7 +207,9 @@ impl<'a> ClusterReload<'a> {
             .collect())
     }
 
-    /// Runs the check step on all nodes.
+    /// Runs the first step of a cluster reload: all nodes except those in `without` check their
+    /// configuration files. Fails if a node refuses its files, doesn't answer, or has other files
+    /// than this node.
     async fn check_all(
         &self,
         request: StepRequest,
@@ -306,7 +318,9 @@ impl<'a> ClusterReload<'a> {
         })
     }
 
-    /// Publishes a request, and returns an outcome for each of the nodes.
+    /// Publishes the request for a step of a cluster reload by gossip, and waits for the answer of
+    /// each of the `nodes`. A node that is stopped, dead, or silent until `deadline` gets an error
+    /// as its outcome.
     async fn collect(
         &self,
         request: StepRequest,
@@ -339,7 +353,7 @@ impl<'a> ClusterReload<'a> {
         Ok(outcomes)
     }
 
-    /// Answers the reload requests of other nodes until the driver ends.
+    /// Answers the `reload --cluster` requests of other nodes until the control loop ends.
     pub(crate) async fn answer_requests(&self, requests: watch::Receiver<Requests>) {
         tokio::select! {
                     () = self.answer(requests) => {}
@@ -347,7 +361,8 @@ impl<'a> ClusterReload<'a> {
         }
     }
 
-    /// Reports the files on disk as refused, as after a check step that has failed with `error`.
+    /// Records that `chinthe apply` has refused the configuration files on disk with `error`. The
+    /// status then shows them as a problem until they are valid.
     pub(crate) async fn record_refusal(&self, error: &str) {
         if let Some(digest) = self.reloads.digest_of_files().await {
             self.reloads
@@ -356,7 +371,8 @@ impl<'a> ClusterReload<'a> {
         self.refused.notify_one();
     }
 
-    /// Keeps refused files a problem until they are valid, because the next start would fail.
+    /// After each refusal of the configuration files, reads them again periodically until they are
+    /// valid. Until then the status reports them as a problem, because the next start would fail.
     async fn watch_refused_files(&self) {
         loop {
             self.refused.notified().await;

@@ -1,5 +1,5 @@
-//! Notifications from other threads to the driver: a bounded queue, and a file descriptor that
-//! wakes the driver.
+//! The inbox of the driver (the thread of the control loop): a bounded queue of notifications from
+//! other threads, and a file descriptor that wakes the driver.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,16 +24,18 @@ use chinthe_peers::gossip;
 use chinthe_proxy::ProxyReport;
 use chinthe_report::admin::{AdoptRequest, AdoptResult, OverrideRequest, OverrideResult};
 
-/// The length of the driver's inbox. Notifications that don't fit are dropped, unless they have a
-/// [`Subject`]. The driver handles this many within a few milliseconds.
+/// How many notifications fit into the inbox of the control loop, which handles this many within a
+/// few milliseconds. Further ones are dropped, unless they have a [`Subject`]: the latest one for
+/// each subject is kept outside the queue.
 const CAPACITY: usize = 4096;
 /// Reports from health checks, proxy and gossip leave this many places in the inbox free, so that a
 /// flood of them can't displace a signal or an operator's request.
 const RESERVED: usize = 256;
-/// The driver is woken when this many reports are queued, even if none of them is urgent.
+/// The control loop is woken when this many reports from health checks, proxy and gossip are in its
+/// inbox, even if none of them is urgent.
 const MAX_WAITING: usize = CAPACITY / 4;
 
-/// A message from another thread to the driver.
+/// A message from another thread to the driver, the thread that runs the control loop.
 #[derive(Debug)]
 pub(crate) enum Notification {
     /// The result of a health check or of a `[[check]]` command.
@@ -45,7 +47,8 @@ pub(crate) enum Notification {
         name: String,
         addresses: Vec<SocketAddr>,
     },
-    /// An operator sets an override.
+    /// An operator sets an override: a manual setting such as the drain of a backend or node, or
+    /// the move of a VIP.
     SetOverride {
         request: OverrideRequest,
         operator: String,
@@ -55,46 +58,56 @@ pub(crate) enum Notification {
         /// The tracing span of the admin request.
         span: tracing::Span,
     },
-    /// A reload needs the running configuration for its checks.
+    /// The background thread is about to check new configuration files for a reload, and asks for
+    /// the state of the running node.
     BeginReload {
-        /// Whether SIGHUP has caused the reload. While a new daemon is starting, the driver
+        /// Whether SIGHUP has caused the reload. While a new daemon is starting, the control loop
         /// postpones such a reload and drops `answer`.
         is_signal: bool,
         answer: oneshot::Sender<Current>,
     },
-    /// `doctor` or `apply` tries a file in its own process.
+    /// Asks for what this node has and serves at the moment. `chinthe doctor` and `chinthe apply`
+    /// compare a new configuration file with that, in their own process.
     Baseline(oneshot::Sender<Baseline>),
     StartNewDaemon(StartReason),
-    /// The configuration files were read again and checked. The driver applies them, or reports the
-    /// error.
+    /// The result of reading and checking the configuration files for a reload. The control loop
+    /// applies the new configuration, or reports the error.
     Reload(Result<Box<Checked>, ErrorReport>, Requester),
-    /// Keys and their values for gossip: problems, connections, or a step in a reload of the
-    /// cluster.
+    /// Key-value pairs that this node publishes to the other nodes by gossip, for example its
+    /// problems, its connections, or a step of `reload --cluster`.
     Publish(Vec<(String, String)>),
-    /// The first error in the files on disk, or `None` if they are valid again.
+    /// The first error in the configuration files on disk, for the status. `None` if the files are
+    /// valid again.
     InvalidFiles(Option<String>),
-    /// Other nodes are about to apply these secrets, and to answer with them.
+    /// Makes this node also accept messages that are encrypted with these cluster secrets. In
+    /// `reload --cluster` the other nodes apply the new secrets first, and use them for their
+    /// answers.
     AcceptSecrets(Vec<chinthe_config::Secret>),
-    /// A reload of the cluster needs the members and their answers.
+    /// Asks for the other nodes of the cluster and their latest answers to the requests of
+    /// `reload --cluster`.
     ViewCluster(oneshot::Sender<View>),
-    /// An operator removes a dead node from the roster.
+    /// An operator removes a dead node from the list of the nodes that the cluster expects
+    /// (`chinthe forget`).
     Forget {
         node: String,
         operator: String,
         answer: oneshot::Sender<Result<(), ErrorReport>>,
     },
-    /// An operator moves a VIP from keepalived, or back.
+    /// An operator makes this cluster take over a VIP from a running keepalived, or give it back.
     Adopt(AdoptRequest, oneshot::Sender<AdoptResult>),
     /// `chinthe connections` asks for the connections that old daemons still relay after an
     /// upgrade, for one service or for all.
     ListOldConnections(Option<ServiceId>, oneshot::Sender<Vec<UnixStream>>),
-    /// An admin request needs a fresh snapshot. The driver replies when it has published one.
+    /// An admin request needs an up-to-date snapshot of the node's state. The control loop replies
+    /// when it has published one.
     Refresh(oneshot::Sender<()>),
-    /// SIGTERM or SIGINT.
+    /// The daemon has received SIGTERM or SIGINT, and has to stop.
     Terminate,
 }
 
-/// What a report is about that its sender doesn't repeat.
+/// What a notification is about, for the kinds that must not be lost because their sender doesn't
+/// repeat them. If the inbox is full, the latest notification for each subject is kept outside the
+/// queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Path(u64),
@@ -104,7 +117,8 @@ enum Subject {
     Namesake { is_younger: bool },
 }
 
-/// The latest report about each subject that has not fitted into the queue.
+/// The notifications that did not fit into the inbox's queue and must not be lost: the latest one
+/// for each subject.
 type Overflow = Arc<Mutex<BTreeMap<Subject, Notification>>>;
 
 impl Notification {
@@ -123,8 +137,8 @@ impl Notification {
         })
     }
 
-    /// Whether the notification wakes the driver. Other notifications wait for the next round of
-    /// the control loop, 100 ms at most.
+    /// Whether this notification wakes the control loop at once. Other notifications wait for the
+    /// loop's next round, 100 ms at most.
     fn is_urgent(&self) -> bool {
         match self {
             Self::Health(HealthReport::Backend(result)) => !result.is_repeated,
@@ -135,18 +149,19 @@ impl Notification {
     }
 }
 
-/// The sending end of the driver's inbox. Any thread can have a clone.
+/// The sending end of the control loop's inbox. Any thread can have a clone.
 #[derive(Clone)]
 pub(crate) struct InboxSender {
     queue: SyncSender<Notification>,
-    /// How many reports were sent since the driver last emptied the queue.
+    /// How many reports of health checks, proxy and gossip were sent since the control loop last
+    /// emptied the queue.
     reports: Arc<AtomicUsize>,
     overflow: Overflow,
     wakeup: Arc<OwnedFd>,
 }
 
-/// The receiving end of the driver's inbox. Its file descriptor becomes readable when the driver
-/// should wake up.
+/// The receiving end of the control loop's inbox. Its file descriptor becomes readable when the
+/// loop should wake up.
 pub(crate) struct DriverInbox {
     queue: Receiver<Notification>,
     reports: Arc<AtomicUsize>,
@@ -177,7 +192,8 @@ pub(crate) fn inbox() -> io::Result<(InboxSender, DriverInbox)> {
 }
 
 impl InboxSender {
-    /// Queues a notification for the driver. Never waits for it: see [`CAPACITY`].
+    /// Queues a notification for the control loop. Never waits for a free place: [`CAPACITY`]
+    /// describes what happens if the queue is full.
     pub(crate) fn send(&self, notification: Notification) {
         let Some(subject) = notification.subject() else {
             self.try_send(notification);
@@ -190,7 +206,8 @@ impl InboxSender {
         };
     }
 
-    /// Returns the notification if it doesn't fit.
+    /// Queues a notification, and wakes the control loop if necessary. Returns the notification if
+    /// the queue has no room for it, and `None` if it was queued.
     fn try_send(&self, notification: Notification) -> Option<Notification> {
         let is_report = matches!(
             notification,
@@ -214,7 +231,8 @@ impl InboxSender {
         None
     }
 
-    /// Sends a notification that has an answer. The receiver gets an error if the notification is
+    /// Sends the control loop the notification that `question` builds around a reply channel, and
+    /// returns the receiver of the reply. The receiver gets an error if the notification is
     /// dropped.
     pub(crate) fn ask<T>(
         &self,

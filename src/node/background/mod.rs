@@ -1,5 +1,6 @@
-//! The background thread: the admin server, the search for problems, the timeline, signals, reading the
-//! configuration again, and resolving the seeds' names.
+//! The background thread. It runs the admin server, the search for problems to show in the status,
+//! the cluster's timeline of events, the signal handlers, the checks of a reload, and the DNS
+//! lookups of the seeds (the configured addresses of other nodes).
 //!
 //! The driver never waits for this thread.
 
@@ -35,13 +36,15 @@ use chinthe_privileged::launcher::{Launcher, Signals};
 use chinthe_report::admin;
 use chinthe_report::status::Summary;
 
-/// How often the host names of seeds are resolved again, because their addresses can change.
+/// How often the host names in `cluster.seeds` are resolved again, because their addresses can
+/// change.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the seeds' host names are resolved while a lookup fails. The seed's machine or the
 /// name server may start later than this node.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_ADDRESSES_PER_SEED: usize = 16;
-/// At most this many reload requests wait in the queue. Further ones are refused.
+/// The capacity of the queue of reload requests for the background thread. Further requests are
+/// refused.
 const MAX_RELOAD_REQUESTS: usize = 8;
 
 /// The handle of the background thread. Dropping it stops the thread.
@@ -50,7 +53,8 @@ pub(super) struct Background {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Requests to read the configuration file again.
+/// The sending end of the queue of requests to reload the configuration. The background thread
+/// handles them.
 #[derive(Clone)]
 pub(super) struct ReloadRequests(Sender<ReloadRequest>);
 
@@ -62,7 +66,8 @@ pub(super) enum ReloadRequest {
         force: bool,
         is_tried: bool,
     },
-    /// `apply` has refused the file on disk with this error. Nothing is reloaded.
+    /// `chinthe apply` has refused the configuration file on disk with this error. The node only
+    /// reports that in its status, and reloads nothing.
     Refused(String),
 }
 
@@ -205,7 +210,8 @@ async fn read_configuration(
     }
 }
 
-/// The host name and the port of a seed.
+/// The host name and the port of a seed: an entry of `cluster.seeds`, by which this node finds
+/// other nodes.
 #[derive(Clone)]
 pub(super) struct SeedName {
     name: String,

@@ -1,4 +1,5 @@
-//! The preparation of a reload: what it needs of the running node, and what the control loop gets.
+//! The preparation of a configuration reload: it checks the new configuration against the running
+//! node, opens the new listeners, and decides whether a new daemon process is needed.
 
 use std::collections::BTreeSet;
 
@@ -11,28 +12,32 @@ use chinthe_config::{self as config, Config, ErrorReport, Failure};
 use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::Files;
 
-/// A configuration that the running node can apply.
+/// A new configuration that has passed the checks of a reload, and that the control loop can apply.
 #[derive(Debug)]
 pub(crate) struct Checked {
     pub(crate) valid: Valid,
-    /// What has changed, for the operator.
+    /// The options that differ from the running configuration, as text for the operator.
     pub(crate) changed: Vec<String>,
     pub(crate) method: Method,
 }
 
-/// How a running node applies a new configuration: in this daemon, with the listeners that were
-/// opened for it, or by starting a new daemon.
+/// How a running node applies a new configuration: in this daemon process, or by starting a new
+/// one.
 #[derive(Debug)]
 pub(crate) enum Method {
+    /// This daemon applies the configuration itself. The field has the listeners that the
+    /// configuration adds, already opened.
     InPlace(Opened),
-    /// A new daemon has to replace this one.
+    /// A new daemon process has to replace this one, because this one can't apply the changes.
     NewDaemon,
 }
 
-/// The running node, or why its configuration can't change now.
+/// The control loop's reply at the start of a reload: the state of the running node, or the error
+/// that explains why its configuration can't change now.
 pub(crate) type Current = Result<RunningNode, ErrorReport>;
 
-/// What a reload needs to know from the driver.
+/// The state of the running node that a reload needs from the control loop: its configuration, its
+/// listeners, and what it serves at the moment.
 #[derive(Debug)]
 pub(crate) struct RunningNode {
     pub(crate) node: Node,
@@ -52,6 +57,8 @@ impl RunningNode {
         )?)
     }
 
+    /// Runs the trial of the new configuration `valid`, and returns what it predicts for this
+    /// node's services and VIPs.
     pub(super) fn forecast(&self, valid: &Valid) -> Result<Forecast, Failure> {
         let trial = Trial {
             config: &valid.node.config,
@@ -80,7 +87,7 @@ impl RunningNode {
 }
 
 /// Decides whether a reload needs a new daemon. If not, opens the listeners that are not `in_use`
-/// yet. With `is_trial` the new listeners accept no clients.
+/// yet. With `is_trial` the reload is only a dry run, and the new listeners accept no clients.
 fn prepare(
     current: &Config,
     in_use: &BTreeSet<Listener>,

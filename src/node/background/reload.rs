@@ -1,4 +1,5 @@
-//! The reload of a running node, up to the point at which the driver applies it.
+//! The first part of a configuration reload: reading and checking the files, up to the point at
+//! which the control loop applies them.
 //!
 //! This runs on the background thread, because reading the files and opening listeners wait for the
 //! launcher.
@@ -20,15 +21,18 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_privileged::launcher::files::{Files, FilesDigest};
 use chinthe_report::admin::{ReloadResult, Reloaded};
 
-/// Whether a reload runs the new and changed checks first.
+/// Whether a reload tries out the new and changed health checks before it applies the
+/// configuration.
 #[derive(Clone, Copy)]
 pub(crate) enum Checks {
     Run(Tolerance),
-    /// The check step of a cluster reload has run them.
+    /// Don't run the health checks, because the first step of `reload --cluster` has already run
+    /// them.
     Skip,
 }
 
-/// A refusal whose cause is too costly to try again and again: a check has failed, or a new daemon.
+/// A stored refusal of a configuration, whose cause is too costly to test periodically: a health
+/// check has failed in the trial, or a new daemon could not start with it.
 #[derive(Clone)]
 struct Refusal {
     /// The digest of the refused configuration.
@@ -36,14 +40,16 @@ struct Refusal {
     error: String,
 }
 
-/// The result of a trial without the checks.
+/// The result of validating new configuration files against this host and trying to open their
+/// listeners. No health checks have run for it.
 struct HostTrial {
     running: RunningNode,
     valid: Valid,
     needs_new_daemon: bool,
 }
 
-/// Reads and checks the configuration files for a reload, and passes the result to the driver.
+/// Reads and checks the configuration files for a reload, and passes the result to the control
+/// loop.
 pub(crate) struct Reloads {
     launcher: Arc<Launcher>,
     pub(super) inbox: InboxSender,
@@ -71,8 +77,8 @@ impl Reloads {
         read.map_err(|error| launcher_error(&error).into())
     }
 
-    /// Checks the files, and passes the result to the driver, which applies them or reports why
-    /// they are refused.
+    /// Checks the configuration files of a reload, and passes the result to the control loop, which
+    /// applies them or reports why they are refused.
     pub(crate) async fn apply(
         &self,
         files: Result<Files, ErrorReport>,
@@ -103,8 +109,9 @@ impl Reloads {
             .send(Notification::Reload(checked.map(Box::new), requester));
     }
 
-    /// A dry run: makes the whole trial of a reload, and changes nothing. With `is_tried` the checks
-    /// don't run, and the forecast is empty.
+    /// Tries a reload with `files` without applying it. Returns the validated configuration, and
+    /// the forecast of what this node would serve with it. With `is_tried`, `chinthe apply` has
+    /// already run the health checks, so they are skipped and the forecast is empty.
     pub(crate) async fn try_out(
         &self,
         files: Files,
@@ -144,7 +151,8 @@ impl Reloads {
         digest.await.ok()
     }
 
-    /// Lets the configuration with this digest count as refused until the next trial.
+    /// Stores that the configuration with this `digest` was refused with `error`. Files with this
+    /// digest are reported as invalid until the next dry run of a reload.
     pub(crate) fn store_refusal(&self, digest: &str, error: &ErrorReport) {
         self.refusal.replace(Some(Refusal {
             digest: digest.to_owned(),
@@ -152,8 +160,8 @@ impl Reloads {
         }));
     }
 
-    /// Reports to the driver whether the files on disk are still refused. Returns true if they are
-    /// known to be valid.
+    /// Checks the configuration files on disk again, and reports to the control loop whether they
+    /// are still refused. Returns true if they are known to be valid.
     pub(crate) async fn report_validity(&self) -> bool {
         let _turn = self.turn.lock().await;
         let Some(Ok(running)) = self.current(false).await else {
@@ -207,8 +215,8 @@ impl Reloads {
         ));
     }
 
-    /// Asks the driver for the running configuration. `None` if the driver's inbox is full, or if
-    /// the driver postpones a SIGHUP because a new daemon is starting.
+    /// Asks the control loop for the state of the running node. `None` if the loop's inbox is full,
+    /// or if the loop postpones a reload by SIGHUP (`is_signal`) because a new daemon is starting.
     async fn current(&self, is_signal: bool) -> Option<Current> {
         self.inbox
             .ask(|answer| Notification::BeginReload { is_signal, answer })
@@ -216,7 +224,8 @@ impl Reloads {
             .ok()
     }
 
-    /// The trial without the checks.
+    /// Validates `files` against this host, and tests whether their new listeners can be opened.
+    /// Runs no health checks, and applies nothing.
     async fn try_on_host(
         &self,
         files: Files,
@@ -235,7 +244,9 @@ impl Reloads {
     }
 }
 
-/// Returns the validated files with the warnings about them, and logs these.
+/// Validates the configuration files of a reload and, if `checks` asks for it and they differ from
+/// the running ones, tries out their health checks. Returns the configuration and the warnings
+/// about it, which it also logs.
 fn try_for_reload(
     files: &Files,
     running: &RunningNode,
@@ -262,7 +273,8 @@ async fn run_blocking<T: Send + 'static>(
     spawn_blocking(work).await.map_err(|_| no_answer())?
 }
 
-/// Returns a sender that adds the warnings of the new file to a result, and sends it to `answer`.
+/// Wraps the reply channel `answer` of a reload: the returned sender adds `warnings` to a
+/// successful result, and passes the result on to `answer`.
 fn with_warnings(
     answer: oneshot::Sender<ReloadResult>,
     warnings: Vec<Failure>,

@@ -30,6 +30,7 @@ use chinthe_wire::vip_id;
 /// How often `chinthe adopt` tests that keepalived answers a VRRP resignation. A single answer
 /// could be a regular advertisement that has arrived by chance.
 const TESTS: u32 = 3;
+/// How long `chinthe adopt` waits for keepalived to answer one VRRP resignation.
 const ANSWER_TIME: Duration = Duration::from_millis(200);
 /// The timeout of each step of `chinthe adopt` except `Testing`. It is longer than keepalived's
 /// usual advertisement intervals, so that an advertisement arrives and the error can name the
@@ -47,9 +48,10 @@ pub(crate) struct Adoption {
 #[derive(Default)]
 struct Router {
     socket: Option<VrrpSocket>,
-    /// The thread that waits until the launcher has opened the next socket.
+    /// The thread that waits until the launcher, the privileged main process, has opened a new VRRP
+    /// socket.
     opening: Option<JoinHandle<io::Result<OwnedFd>>>,
-    /// When and why the socket has failed.
+    /// When the VRRP socket last failed to open or to send, and the error.
     failure: Option<(Time, String)>,
     /// When the next VRRP advertisement is due. `None` while this node does not advertise.
     advertise_at: Option<Time>,
@@ -76,7 +78,8 @@ enum MigrationStep {
 }
 
 impl Router {
-    /// Requests a socket from the launcher. `None` until the answer has arrived.
+    /// Requests a raw VRRP socket from the launcher, the privileged main process, without blocking.
+    /// Call it repeatedly: it returns `None` until the launcher's reply has arrived.
     fn open(&mut self, vip: &str, launcher: &Arc<Launcher>) -> Option<io::Result<OwnedFd>> {
         if let Some(thread) = self.opening.take_if(|thread| thread.is_finished()) {
             return thread.join().ok();
@@ -134,7 +137,8 @@ impl Router {
 }
 
 impl Adoption {
-    /// Begins an operator's `chinthe adopt`, or refuses it. Returns the inputs for the core.
+    /// Starts to move a VIP from keepalived to this node (`chinthe adopt`), or back (`--undo`). The
+    /// result or a refusal goes to `answer`. Returns the inputs for the core.
     pub(crate) fn begin(
         &mut self,
         request: AdoptRequest,

@@ -1,4 +1,5 @@
-//! The offsets of the other members' wall clocks, for the order of the timeline.
+//! Estimates the offsets of the other members' wall clocks, so that the events of all nodes can be
+//! sorted by time.
 //!
 //! Each advertisement is a sample: the sender's clock when it left, minus this node's clock when it
 //! arrived. So an offset includes the shortest delay of the network, and another node's event gets
@@ -12,16 +13,19 @@ use jiff::{SignedDuration, Timestamp};
 use chinthe_config::MAX_NODES;
 use chinthe_core::{Advertisement, MemberId};
 
-/// How many samples of each member are kept.
+/// How many measurements of the clock offset are kept for each member. Each advertisement gives
+/// one.
 const SAMPLES: usize = 16;
-/// A larger change of a wall clock is a step, and not a delay or a drift.
+/// A change of a wall clock by more than this counts as a step (the clock was set), and not as
+/// network delay or drift.
 pub(crate) const STEP: SignedDuration = SignedDuration::from_millis(100);
 
-/// The latest samples of each member, the oldest first.
+/// The latest measurements of how far each member's wall clock is ahead of this node's, the oldest
+/// first.
 #[derive(Debug, Default)]
 pub(crate) struct ClockOffsets(BTreeMap<MemberId, VecDeque<SignedDuration>>);
 
-/// Sets an advertisement's wall clock to the present time.
+/// Writes the current time of this node's wall clock into an advertisement.
 pub(crate) fn set_wall_clock(advertisement: &mut Advertisement) {
     let microseconds = u64::try_from(Timestamp::now().as_microsecond()).unwrap_or_default();
     advertisement.wall_clock = microseconds / 1000;
@@ -29,7 +33,8 @@ pub(crate) fn set_wall_clock(advertisement: &mut Advertisement) {
 }
 
 impl ClockOffsets {
-    /// Adds the sample of an advertisement that has arrived `age` before `now`.
+    /// Measures and stores the offset of a member's wall clock, from the send time in its
+    /// advertisement. The advertisement arrived `age` before `now`.
     pub(crate) fn record(
         &mut self,
         member: MemberId,

@@ -30,8 +30,9 @@ pub(crate) struct OwnConnections {
 }
 
 impl OwnConnections {
-    /// The gossip key and value of each slot, recomputed once per `INTERVAL`. Unused slots are
-    /// empty, and backends that don't fit are left out.
+    /// This node's connection counts as gossip keys and values, recomputed once per `INTERVAL`. The
+    /// counts are spread over a fixed number of keys. Unused keys get an empty value, and counts
+    /// that don't fit are left out.
     pub(crate) fn values(
         &mut self,
         counters: &Counters,
@@ -64,7 +65,7 @@ impl OwnConnections {
     }
 }
 
-/// The connections that another node has published.
+/// Parses the connection counts that another node has published, from its gossip values.
 pub(crate) fn parse(values: &BTreeMap<String, String>) -> Connections {
     let entries = read_slots::<Vec<(u64, u64, u64)>>(values, KEY).flatten();
     entries
@@ -72,7 +73,7 @@ pub(crate) fn parse(values: &BTreeMap<String, String>) -> Connections {
         .collect()
 }
 
-/// The connections of several nodes together.
+/// Adds up the connection counts of several nodes, for each service, backend and VIP.
 pub(crate) fn sum<'a>(nodes: impl Iterator<Item = &'a Connections>) -> Connections {
     let mut sums = Connections::new();
     for (id, (open, total)) in nodes.flatten() {

@@ -26,7 +26,8 @@ pub(super) enum FormerProblem {
 }
 
 impl FormerProblem {
-    /// `None` if the problem has the same kind in version 0.6.0.
+    /// Converts a problem to the form in which version 0.6.0 sends it by gossip. `None` if the
+    /// problem has the same kind in that version, and needs no conversion.
     pub(super) fn of(problem: &Problem) -> Option<Self> {
         match problem {
             Problem::ServiceWithoutBackend {

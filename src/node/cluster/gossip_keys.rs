@@ -61,19 +61,20 @@ const OVERRIDE: &str = "adm/";
 const PROBLEM: &str = "pb/";
 const ADMIN_ADDRESS: &str = "addr";
 
-/// The records of absent nodes in one value, and the number of these values. That is enough for 64
-/// nodes that the file names and 64 others.
+/// How many records of absent nodes one gossip value has. `RECORD_SLOTS` such values are enough for
+/// 64 nodes that the configuration file names, and 64 others.
 const RECORDS_PER_SLOT: usize = 24;
 const RECORD_SLOTS: usize = 6;
 
-/// A node publishes no more problems than this, the most urgent ones.
+/// The maximum number of problems that a node publishes by gossip. It chooses the most urgent ones.
 const MAX_PROBLEMS: usize = 10;
 /// The maximum length, in bytes of JSON, of a problem or of a reload answer in gossip.
 const MAX_TEXT_LENGTH: usize = 1500;
 /// A configuration error is cut to this many characters for gossip. JSON needs up to six bytes for
 /// one character.
 const MAX_ERROR_LENGTH: usize = 200;
-/// The bytes of a forecast in gossip. Findings that exceed them are left out.
+/// The maximum size in gossip, in bytes, of a node's forecast of what a new configuration file
+/// would do. Findings that don't fit are left out.
 const MAX_FORECAST_LENGTH: usize = 4000;
 /// The end of the year 9999, in milliseconds since the epoch. An override with a later timestamp is
 /// ignored, because no newer override could ever replace it.
@@ -90,13 +91,14 @@ pub(crate) struct Clocks<'a> {
     pub(crate) ahead: &'a BTreeMap<MemberId, i64>,
 }
 
-/// Milliseconds since the epoch.
+/// The current time of this node's wall clock, in milliseconds since the epoch.
 pub(crate) fn wall_clock() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
-/// How many milliseconds a member's wall clock is ahead of this node's, which is `wall_clock` at
-/// the time `now`.
+/// How many milliseconds a member's wall clock is ahead of this node's, judged by its latest
+/// advertisement. `wall_clock` is this node's time in milliseconds since the epoch, read at the
+/// monotonic time `now`.
 pub(crate) fn milliseconds_ahead(member: &Member, wall_clock: u64, now: Time) -> i64 {
     let age = now.since(member.advertised_at()).as_millis() as u64;
     let difference =
@@ -159,7 +161,8 @@ pub(crate) fn node_values(
     values
 }
 
-/// The overrides that this node has published, each with the number of its key.
+/// The operator overrides that this node has published by gossip, each with the number N of its key
+/// `adm/N`.
 ///
 /// The numbers are reused, because the other nodes read only a limited number of keys. An override
 /// keeps its number, so that gossip sends only the one that has changed.
@@ -167,8 +170,9 @@ pub(crate) fn node_values(
 pub(crate) struct OverrideSlots(BTreeMap<(Stamp, OverrideTarget, OverrideKind), usize>);
 
 impl OverrideSlots {
-    /// Returns the keys and values that have changed. The table never shrinks, so each number that
-    /// becomes free gets a new value.
+    /// Assigns a gossip key to each new override, and returns these keys with their values. The
+    /// table of overrides never shrinks, so a key that becomes free always gets a new value and
+    /// needn't be cleared.
     pub(crate) fn update(&mut self, overrides: &Overrides) -> Vec<(String, String)> {
         let before = std::mem::take(&mut self.0);
         let mut added = Vec::new();
@@ -200,17 +204,20 @@ pub(crate) fn cluster_start(values: &BTreeMap<String, String>) -> Option<u64> {
     read(values, CLUSTER_START)
 }
 
-/// The gossip key and value for the fingerprint of this node's events.
+/// The gossip key and value for this node's `fingerprint`, a hash that identifies the set of events
+/// that it has stored.
 pub(crate) fn events_value(fingerprint: u64) -> (String, String) {
     (EVENTS.into(), write(&fingerprint))
 }
 
-/// The fingerprint that another node has published with [`events_value`].
+/// The hash of its stored events that another node has published with [`events_fingerprint_value`].
+/// `None` if that node doesn't exchange events.
 pub(crate) fn events_fingerprint(values: &BTreeMap<String, String>) -> Option<u64> {
     read(values, EVENTS)
 }
 
-/// A value as JSON. Gossip accepts only ASCII, so other characters are replaced.
+/// Encodes a value as JSON for gossip. Gossip accepts only printable ASCII, so other characters are
+/// replaced with `?`.
 fn write(value: &impl Serialize) -> String {
     let json = serde_json::to_string(value).unwrap_or_default();
     json.replace(|c: char| !(c == ' ' || c.is_ascii_graphic()), "?")
@@ -236,7 +243,8 @@ pub(super) fn write_slots(
         .zip(values)
 }
 
-/// The valid values of the keys that begin with `prefix`.
+/// Parses the JSON of each gossip value whose key begins with `prefix`. Empty and invalid values
+/// are skipped.
 pub(super) fn read_slots<T: DeserializeOwned>(
     values: &BTreeMap<String, String>,
     prefix: &str,
@@ -275,8 +283,8 @@ fn shorten(error: &str) -> String {
     error.chars().take(MAX_ERROR_LENGTH).collect()
 }
 
-/// The problems that a member has published. If this version can't parse one, only its kind is
-/// returned.
+/// Parses the problems that a member has published by gossip. If this version can't parse one, only
+/// its kind is returned.
 pub(crate) fn problems(values: &BTreeMap<String, String>) -> Vec<Problem> {
     let in_slot = |slot| {
         let key = format!("{PROBLEM}{slot}");
@@ -346,13 +354,14 @@ pub(crate) fn parse_reload_answer(values: &BTreeMap<String, String>, node: &str)
         .map(|(_, answer)| answer)
 }
 
-/// Whether a member runs with the configuration of `digest`.
+/// Whether a member's gossip `values` show that it runs the configuration with this `digest`.
 pub(crate) fn has_digest(values: &BTreeMap<String, String>, digest: &str) -> bool {
     values.get(DIGEST).is_some_and(|theirs| theirs == digest)
 }
 
-/// A member's verdicts on all backends, by the ids of their services. `None` if its configuration
-/// is not the one of `digest`.
+/// Parses a member's health check results for all backends from its gossip values. The services are
+/// in the order of their ids. `None` if the value is missing or invalid, or if the member's
+/// configuration doesn't have this `digest`.
 pub(crate) fn health_views(
     values: &BTreeMap<String, String>,
     config: &Config,
@@ -370,7 +379,8 @@ pub(crate) fn health_views(
     )
 }
 
-/// A member's results of the checks. `None` if its configuration is not the one of `digest`.
+/// Parses a member's result of each `[[check]]` from its gossip values. `None` if these are missing
+/// or invalid, or if the member's configuration doesn't have this `digest`.
 pub(crate) fn check_results(
     values: &BTreeMap<String, String>,
     config: &Config,
@@ -407,7 +417,8 @@ fn verdicts(
     (verdicts.len() == count).then_some(verdicts)
 }
 
-/// All overrides that a member publishes, its own and those of other nodes.
+/// Parses the valid operator overrides in a member's gossip values, whichever node they were set
+/// on. Their expiry times are converted to this node's monotonic clock.
 pub(crate) fn overrides(
     values: &BTreeMap<String, String>,
     clocks: Clocks<'_>,
@@ -426,7 +437,8 @@ pub(crate) fn overrides(
     })
 }
 
-/// Whether an operator could have set this override.
+/// Whether an operator could have set this override from gossip: the target's name is valid, the
+/// value suits that kind of target, and the timestamp is in range.
 fn is_valid_override(target: &OverrideTarget, entry: &Override) -> bool {
     let parsed = match (target, entry.value) {
         (OverrideTarget::Vip { vip }, OverrideValue::Holder(_)) => parse_vip(vip).ok(),
@@ -476,7 +488,8 @@ fn verdict(letter: char) -> Option<Verdict> {
         .find(|verdict| self::letter(*verdict) == letter)
 }
 
-/// The values of a member that the core needs for the roster and for the end of overrides.
+/// Parses those gossip values of a member that the core needs: the address of its admin server, its
+/// records of absent nodes, and the overrides whose target its configuration lacks.
 pub(crate) fn member_gossip(values: &BTreeMap<String, String>) -> MemberGossip {
     let admin = values
         .get(ADMIN_ADDRESS)
@@ -496,7 +509,7 @@ pub(crate) fn secret_value(ids: &[u32]) -> (String, String) {
     (SECRETS.into(), write(&ids))
 }
 
-/// The ids of the secrets that a member accepts.
+/// The ids of the cluster secrets that a member accepts, from its gossip values.
 pub(crate) fn secret_ids(values: &BTreeMap<String, String>) -> Vec<u32> {
     read(values, SECRETS).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
-//! What this node exchanges with other nodes beside the election: gossip, and the VRRP of a
-//! migration.
+//! What this node exchanges with other machines apart from the election: gossip with the members,
+//! and VRRP with keepalived during a migration.
 
 pub(crate) mod adoption;
 pub(crate) mod clock_offsets;

@@ -14,7 +14,8 @@ pub(crate) struct StepRequest {
     /// id.
     pub(crate) id: u64,
     pub(crate) step: ReloadStep,
-    /// `apply` has run the checks already. Version 0.6.0 runs them again.
+    /// Whether `chinthe apply` has already run the new file's checks, so that the nodes skip them.
+    /// A node of version 0.6.0 runs them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_tried: bool,
 }
@@ -38,29 +39,33 @@ pub(crate) struct Answer {
     /// The digest of `admin.listen` and `admin.socket` in the checked file.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) admin_listeners: Option<String>,
-    /// The ids of the secrets in the checked files. The first one seals.
+    /// The ids of the cluster secrets in the files that the node has checked. The node would use
+    /// the first one for the messages that it sends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) secret_ids: Vec<u32>,
     #[serde(default)]
     pub(crate) forecast: Forecast,
 }
 
-/// What the trial of a file predicts for one node.
+/// What a new configuration file would do to the services and VIPs of one node, as predicted by a
+/// trial (a dry run of its checks).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The letter of an [`Outlook`] for each service and then each VIP, in the order of their ids.
-    /// Empty on a witness.
+    /// Whether the node would serve each service and then each VIP with the new file, in the order
+    /// of their ids. Each has one letter, that of an [`Outlook`]. Empty on a witness.
     pub(crate) outlooks: String,
-    /// The most serious ones come first.
+    /// The errors and warnings that the trial has found, the most serious first.
     pub(crate) findings: Vec<Finding>,
-    /// The file removes an address or port that clients use.
+    /// The error to report if the new file would cut off current clients: it removes an address or
+    /// port that they use, or its `allow` admits none of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cutoff: Option<Failure>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    /// The position in `outlooks` that the finding explains.
+    /// The service or VIP that the finding is about, as an index into the forecast's `outlooks`.
+    /// `None` for a general warning.
     pub(crate) subject: Option<usize>,
     pub(crate) failure: Failure,
 }
@@ -71,15 +76,17 @@ impl Forecast {
     }
 }
 
-/// Another node that a change of the cluster has to reach.
+/// Another node that belongs to the cluster, running or not, and so has to get each cluster-wide
+/// change of the configuration.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ExpectedNode {
     /// The node's address, or its host name in `seeds`.
     pub host: String,
-    /// The node is dead, has stopped, or was never heard.
+    /// Whether the node is dead, has stopped, or has never been seen.
     pub is_absent: bool,
     pub(crate) has_stopped: bool,
-    /// The entries by which the running configuration names the node.
+    /// The entries of `[cluster.nodes]` and `seeds` in the running configuration that refer to the
+    /// node.
     pub(crate) entries: Vec<NamedNode>,
 }
 
@@ -96,19 +103,21 @@ impl ExpectedNode {
 /// The members of the cluster and their answers, as the node that runs a cluster reload sees them.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// The running `cluster.name`.
+    /// The value of `cluster.name` in the running configuration.
     pub(crate) cluster: String,
     /// The digest of this node's running configuration.
     pub(crate) digest: String,
-    /// The other nodes that the roster expects, by name.
+    /// The other nodes that belong to the cluster, whether they run or not, by name.
     pub(crate) members: BTreeMap<String, Member>,
-    /// All names in the roster, also those of stopped nodes.
+    /// The node names that an operator's command can refer to: those in `[cluster.nodes]` and those
+    /// that this node has a record of, also of stopped nodes. A name can occur twice.
     pub(crate) names: Vec<String>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(crate) node: ExpectedNode,
-    /// The member's answer to the latest request of this node.
+    /// The member's answer to this node's latest request in a cluster reload. `None` if it has
+    /// published none.
     pub(crate) answer: Option<Answer>,
 }

@@ -1,4 +1,5 @@
-//! The core's roster as operators use it: names for the status, scrape targets, and `chinthe forget`.
+//! Uses of the roster, the core's list of the other nodes, for operators: node names for the
+//! status, scrape targets for Prometheus, and the checks of `chinthe forget`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +11,7 @@ use chinthe_core::{Named, NamedNode, Roster};
 use chinthe_report::status::Peer;
 use chinthe_wire::member_id;
 
-/// An entry of the file, as the status names it.
+/// The name and address with which the status shows an entry of `[cluster.nodes]` or `seeds`.
 pub(crate) fn peer(named: &Named) -> Peer {
     match &named.node {
         NamedNode::SeedAddress(address) => unnamed_peer(*address),
@@ -21,7 +22,8 @@ pub(crate) fn peer(named: &Named) -> Peer {
     }
 }
 
-/// The node at an address, by its name in the file if it has one.
+/// The node at an address, as the status shows it: with its name from the configuration file, or
+/// else with the address as its name.
 pub(crate) fn peer_at(roster: &Roster, address: IpAddr) -> Peer {
     let mut entries = roster.entries().iter();
     let named = entries.find(|named| named.addresses.contains(&address));
@@ -35,7 +37,8 @@ fn unnamed_peer(address: IpAddr) -> Peer {
     }
 }
 
-/// The other nodes that a change of the cluster has to reach, by name.
+/// The other nodes that belong to the cluster and have to get a cluster-wide change of the
+/// configuration, by name. Includes configured nodes that have never been seen.
 pub(crate) fn expected_nodes(roster: &Roster) -> BTreeMap<String, ExpectedNode> {
     let heard = roster.expected().map(|record| {
         let node = ExpectedNode {
@@ -92,8 +95,9 @@ fn reachable_address(listen: SocketAddr, node: IpAddr) -> Option<SocketAddr> {
     (!ip.is_loopback() && !ip.is_unspecified()).then(|| SocketAddr::new(ip, listen.port()))
 }
 
-/// Refuses `chinthe forget` for a node that runs, that the file names, or that is unknown. The command
-/// can be repeated.
+/// Checks that `chinthe forget` may remove the node `name` from the cluster. Fails if the node
+/// still runs, is named in the configuration file, or is unknown. Repeating the command is no
+/// error.
 pub(crate) fn check_forget(roster: &Roster, node: &Node, name: &str) -> Result<(), Failure> {
     let record = roster.get(member_id(name));
     if name == node.identity.name || record.is_some_and(|record| record.absence.is_none()) {

@@ -23,10 +23,11 @@ use chinthe_wire::member_id;
 pub(crate) struct ClusterState {
     /// The other members' gossip values as they last arrived.
     directory: Arc<Directory>,
-    /// The values whose overrides the core has got.
+    /// The members' gossip values at the last evaluation. Only overrides that have changed since
+    /// then are passed to the core.
     evaluated: Arc<Directory>,
-    /// Each member's verdicts on all backends, as last passed to the core.
-    /// [`gossip_keys::health_views`] defines the order.
+    /// Each member's health check results for all backends, as last passed to the core.
+    /// [`gossip_keys::parse_health_views`] defines the order.
     health_views: BTreeMap<MemberId, Arc<[Verdict]>>,
     pub(crate) others: MemberValues,
     /// When the first node started since all nodes were last stopped, in milliseconds since the epoch.
@@ -35,7 +36,8 @@ pub(crate) struct ClusterState {
     is_synced: bool,
 }
 
-/// What the status shows of the other members' values.
+/// The data from the other members' gossip that the status shows: check results, accepted secrets,
+/// and problems.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MemberValues {
     pub(crate) check_results: CheckResults,
@@ -45,11 +47,11 @@ pub(crate) struct MemberValues {
     problems: BTreeMap<String, Vec<Problem>>,
 }
 
-/// Each other member's results of the checks. Members with another
-/// configuration are missing.
+/// Each other member's result of each `[[check]]`. Members with another configuration are missing.
 pub(crate) type CheckResults = BTreeMap<MemberId, BTreeMap<CheckId, CheckResult>>;
 
-/// What the driver has to do after new gossip values have arrived.
+/// The work for the control loop that results from new gossip values: inputs for the core, and
+/// other nodes' requests in a cluster reload.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) inputs: Vec<Input>,
@@ -57,7 +59,8 @@ pub(crate) struct Changes {
 }
 
 impl ClusterState {
-    /// The state of a node that knows no other one yet.
+    /// The state of a node that has received no gossip yet. It takes the current time as the
+    /// cluster's start.
     pub(crate) fn new() -> Self {
         Self {
             started: gossip_keys::wall_clock(),
@@ -71,13 +74,16 @@ impl ClusterState {
         self.directory = Arc::new(directory);
     }
 
-    /// Makes all health views count as new, because the core drops them in a reload.
+    /// Clears the stored health check results of the other members, so that the next evaluation
+    /// passes all of them to the core again. Call this after a reload, in which the core drops
+    /// them.
     pub(crate) fn reload(&mut self) {
         self.health_views.clear();
     }
 
-    /// Evaluates the stored gossip values, after a change of them, of the file or of the roster.
-    /// `is_present` tells whether a member runs.
+    /// Derives the inputs for the core and the reload requests from the members' stored gossip
+    /// values. Call this when these values, the configuration or the list of nodes have changed.
+    /// `is_present` returns whether a member is running.
     pub(crate) fn evaluate(
         &mut self,
         node: &Node,
@@ -136,8 +142,8 @@ impl ClusterState {
         changes
     }
 
-    /// Stores a member's health views. Returns an input for the core for each service whose
-    /// verdicts have changed.
+    /// Stores a member's health check results for all backends, from its gossip `entry`. Returns an
+    /// input for the core for each service whose results have changed.
     fn update_health_views(&mut self, member: MemberId, entry: &Entry, node: &Node) -> Vec<Input> {
         let before = self.health_views.get(&member);
         let views = match (
@@ -168,8 +174,8 @@ impl ClusterState {
         inputs
     }
 
-    /// Removes the health views of a member that the core has removed. If the member comes back,
-    /// they count as new.
+    /// Removes the stored health check results of a member that the core has removed. If the member
+    /// comes back, all its results are passed to the core again.
     pub(crate) fn remove_member(&mut self, member: MemberId) {
         self.health_views.remove(&member);
     }
@@ -191,7 +197,8 @@ impl ClusterState {
         self.is_synced
     }
 
-    /// The members with their answers to a reload of the cluster.
+    /// Collects what this node needs to coordinate a reload of the whole cluster: the other nodes,
+    /// each with its answer to this node's request.
     pub(crate) fn reload_view(&self, core: &Core, node: &Node) -> View {
         let roster = core.roster();
         let members = roster::expected_nodes(roster)
@@ -233,7 +240,7 @@ impl ClusterState {
         published.collect()
     }
 
-    /// The problems that the present members see, each with the member's name.
+    /// The problems that the running members have published by gossip, each with the member's name.
     pub(crate) fn problems(&self, core: &Core, now: Time) -> Vec<(&str, &Problem)> {
         let present = self
             .others

@@ -1,5 +1,6 @@
-//! Health checks, `[[check]]` commands and the commands of `notify`: orders for their thread, and
-//! its results.
+//! The control loop's side of the `health` thread, which runs health checks, `[[check]]` commands
+//! and `notify` commands: the orders for that thread, and the conversion of its results into inputs
+//! for the core.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,8 @@ use chinthe_report::telemetry::Event;
 pub(crate) struct Health {
     pub(super) checks: HealthChecks,
     pub(super) notify: Schedule,
-    /// The VIPs whose `notify` has failed for their latest transition.
+    /// The VIPs whose `notify` command has failed for their latest change of state, each with the
+    /// failure.
     notify_failures: BTreeMap<VipId, NotifyFailure>,
 }
 
@@ -39,7 +41,8 @@ impl Health {
         }
     }
 
-    /// Restarts the health checks for a reloaded configuration. The core must have it already.
+    /// Restarts the health checks for a reloaded configuration. `core` must have been reloaded with
+    /// that configuration before.
     pub(super) fn reload(&mut self, config: &Config, core: &Core) {
         self.notify_failures
             .retain(|id, _| core.vip(*id).is_some_and(VipInstance::has_notify));
@@ -117,8 +120,8 @@ impl Health {
         self.notify_failures.iter().filter_map(problem).collect()
     }
 
-    /// Tells the health checker which addresses of a backend the core regards as down, because the
-    /// check interval depends on that.
+    /// Passes to the health checker which addresses of the backend `id` are considered down,
+    /// because the check interval depends on that.
     pub(super) fn follow_verdict(&self, id: BackendId, core: &Core) {
         if let Some((_, backend)) = core.backend(id) {
             self.checks.set_down(id, backend.addresses_down());
@@ -136,7 +139,9 @@ impl Health {
         }
     }
 
-    /// Records the end of `notify` commands. Returns an input for the core unless a later run has replaced them.
+    /// Records the result of the `notify` commands that ran for a VIP's change of state, and logs a
+    /// failure. Returns the result as an input for the core, or `None` if a later run of the
+    /// commands has made it obsolete.
     pub(super) fn handle_notified(
         &mut self,
         change: &StateChange,
@@ -187,6 +192,7 @@ pub(super) fn read_health_check(
     report.metrics.backend(id)?.count_check(outcome.copied());
     if let Err(reason) = &result.outcome {
         tracing::debug!(service, backend, %reason, "health check failed");
+        // A shortage of resources on this node is no failure of the backend.
         if matches!(reason, CheckFailure::Resources) {
             report.incidents.record_shortage(clock::now());
             return None;
@@ -221,6 +227,7 @@ pub(super) fn read_agent(agent: AgentReport, core: &Core, report: &Reporter) -> 
         reason,
     } = agent;
     let (_, backend) = core.backend(id)?;
+    // Ignore a stale report: the address of the backend has changed.
     if !backend.has_endpoint(Some(address)) {
         return None;
     }
@@ -310,7 +317,8 @@ pub(super) fn read_check(
     })
 }
 
-/// Logs that `outcome` has changed the verdict of a check.
+/// Logs that the `[[check]]` with this `id` has changed from the state `from` to up or down,
+/// according to `outcome`.
 pub(super) fn report_check(
     id: CheckId,
     from: Verdict,
@@ -333,7 +341,8 @@ pub(super) fn report_check(
     }
 }
 
-/// Turns the proxy's report about a connect into an input for the core.
+/// Converts the proxy's report about a connection attempt to a backend into an input for the core.
+/// `None` for other reports, and for failures that this node has caused itself.
 pub(super) fn read_connect(report: ProxyReport) -> Option<Input> {
     match report {
         // A missing route or local port is a fault of this node, so the backend is not ejected. If

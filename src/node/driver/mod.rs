@@ -1,4 +1,5 @@
-//! The control loop, the only caller of the core.
+//! The control loop, also called the driver. It is the only caller of the core, the state machine
+//! that makes all decisions without doing any I/O.
 //!
 //! ```text
 //!   guard    ── reports ───┐                       ┌── orders ────> guard
@@ -8,8 +9,8 @@
 //!                                └── state ──> snapshots, log, metrics, gossip
 //! ```
 //!
-//! [`Round`] has the order of the steps. This file has the flow between the core and the parts.
-//! What concerns one part alone is in that part.
+//! [`Round`] defines the order of the steps in one pass of the loop. This file passes data between
+//! the core and the components above. Code that concerns only one component is in its own module.
 
 pub(crate) mod health;
 pub(crate) mod network;
@@ -61,14 +62,16 @@ use chinthe_report::telemetry::{Event, milliseconds};
 use chinthe_wire::member_id;
 use chinthe_wire::seal::Channel;
 
-/// The number of packets from the guard that are handled before the loop turns to its other inputs.
+/// The maximum number of packets from the guard process that the control loop handles before it
+/// turns to its other inputs.
 const READ_LIMIT: usize = 256;
-/// How often the daemon checks whether `SIGSTOP` has stopped its launcher.
+/// How often the daemon checks whether `SIGSTOP` has stopped the launcher, its parent process.
 const LAUNCHER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long gossip may take to tell all members that this node leaves.
+/// How long a stopping node waits for gossip to inform all other nodes that it leaves the cluster.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The control loop with everything that it drives.
+/// The daemon's control loop. It owns the core, which makes the decisions, and the components that
+/// supply the core's inputs and carry out its outputs.
 pub(super) struct Driver {
     pub(super) core: Core,
     pub(super) node: Node,
@@ -95,20 +98,22 @@ pub(super) enum DriverExit {
     Stopped(Option<Failure>, OldDaemons),
     /// A new daemon has taken over from this one.
     Replaced(Box<Replaced>),
-    /// This daemon was started for an upgrade but has not taken over. The old daemon continues.
+    /// This daemon has never begun its work: it was started for an upgrade but has not taken over,
+    /// so the old daemon continues, or the rest of its start has failed.
     Unused,
 }
 
 /// The state of a node that is shutting down.
 pub(super) struct Stop {
-    /// Why the node can't continue, if no operator has stopped it.
+    /// The error that forces the node to stop. `None` if an operator has stopped it.
     error: Option<Failure>,
     /// Keeps the tracing span `node.stop` open until the driver has ended.
     _span: tracing::Span,
 }
 
 impl Driver {
-    /// Runs the loop. A new daemon first takes over from the old one.
+    /// Runs the control loop until the node stops or a new daemon replaces this one. In an upgrade,
+    /// `inheritance` is set, and this daemon first takes over from the old one.
     pub(super) fn run(mut self, inheritance: Option<Inheritance>) -> DriverExit {
         // Record the inputs without carrying out the core's outputs: during an upgrade, the new
         // daemon must send nothing before it has the old daemon's state.
@@ -121,8 +126,8 @@ impl Driver {
             tracing::info!(%error, "the new daemon ends, and the old one continues");
             return DriverExit::Unused;
         }
-        // Start storing events. After an upgrade this has no effect, because `take_over` has
-        // already passed in the old daemon's events.
+        // Start storing events. After an upgrade this has no effect, because
+        // `take_over_from_old_daemon` has already passed in the old daemon's events.
         self.report.events.inherit(String::new());
         self.services.update_pools(&self.core, &self.node);
         self.network.update_recipients(&self.core);
@@ -227,8 +232,9 @@ impl Driver {
         }
     }
 
-    /// Blocks the control loop while the launcher is stopped, so that `SIGSTOP` to the main process
-    /// stops the whole node. The guard then sees a hung daemon and gives up the VIPs.
+    /// Blocks the control loop while the launcher (the main process) is stopped, so that `SIGSTOP`
+    /// to that process stops the whole node. The guard process then sees a hung daemon and gives up
+    /// the VIPs.
     fn stop_with_launcher(&mut self) {
         let now = clock::now();
         if now < self.check_launcher_at {
@@ -240,8 +246,8 @@ impl Driver {
         self.check_launcher_at = now + LAUNCHER_CHECK_INTERVAL;
     }
 
-    /// Reports that the control loop has woken `late`. The proxy workers and the forwarder may have
-    /// been paused too, so their hang timeouts start again.
+    /// Logs and counts that the control loop has woken up `late`. The proxy workers and the
+    /// forwarder process may have been paused too, so their hang timeouts start again.
     fn report_pause(&mut self, late: Duration) {
         let now = self.round.woke_at();
         self.report
@@ -370,14 +376,15 @@ impl Driver {
         self.guard.update_nodes(self.core.members());
     }
 
-    /// Sends an advertisement outside the schedule, so that new peers learn of this node at once.
+    /// Sends an advertisement (the periodic message with this node's state) outside the schedule,
+    /// so that new peers learn of this node at once.
     fn introduce(&mut self) {
         let advertisement = self.core.introduce(clock::now());
         self.carry_out(Output::Advertise(advertisement));
     }
 
-    /// Tells the core when the health views and overrides of the peers have arrived. A starting
-    /// node takes no VIP before that.
+    /// Informs the core once gossip has delivered the other nodes' health check results and
+    /// operator overrides. A starting node takes no VIP before that.
     fn check_sync(&mut self) {
         if self
             .network
@@ -446,8 +453,9 @@ impl Driver {
             .set_peers(self.network.peers.recipients().to_vec());
     }
 
-    /// Reads the gossip values again after a change of the roster. A node's values can arrive before
-    /// its first advertisement.
+    /// Evaluates the other nodes' gossip values again if the roster (the list of the cluster's
+    /// nodes) has changed. That is needed because a node's values can arrive before its first
+    /// advertisement adds it to the roster.
     fn reread_gossip(&mut self) {
         if std::mem::take(&mut self.network.has_other_roster) {
             let inputs = self.network.evaluate_gossip(&self.core, &self.node);
@@ -455,7 +463,8 @@ impl Driver {
         }
     }
 
-    /// Removes a dead node from the roster. Gossip passes that on to all nodes.
+    /// Removes the dead node `name` from the list of the nodes that the cluster expects, at the
+    /// request of the operator `by`. Gossip passes the removal on to all nodes.
     fn forget(&mut self, name: &str, by: &str) -> Result<(), ErrorReport> {
         roster::check_forget(self.core.roster(), &self.node, name)?;
         self.handle(Input::Forget(member_id(name)));
@@ -629,8 +638,8 @@ impl Driver {
         self.handle_all(Vec::from_iter(input));
     }
 
-    /// Sets an operator's override. Returns all overrides of the same target that are then in
-    /// force.
+    /// Validates and sets an operator's override, such as a drain or the move of a VIP. Returns all
+    /// overrides that are then in force for the same backend, VIP or node.
     fn set_override(&mut self, request: &OverrideRequest, by: &str) -> OverrideResult {
         let target = overrides::check(&self.core, &self.node, request)?;
         let now = clock::now();
@@ -782,8 +791,9 @@ impl Driver {
         }
     }
 
-    /// Publishes gossip values, log lines and the snapshot. If a deadline of the core is due, for
-    /// example a takeover, this waits for a later round, unless the snapshot is overdue.
+    /// Publishes this node's gossip values, log lines about changes, and the status snapshot. If
+    /// the core has urgent work due, for example a takeover, this is left to a later round of the
+    /// control loop, unless the snapshot is overdue.
     fn report_if_idle(&mut self) {
         let now = clock::now();
         if now < self.core.next_deadline(now) || self.report.status.is_overdue(now) {
@@ -801,7 +811,8 @@ impl Driver {
             .report_changes(&self.core, &self.node, &self.services, self.stop.is_some());
     }
 
-    /// Copies the state for the admin server.
+    /// Publishes a snapshot of the node's state, from which the admin server answers requests for
+    /// status and metrics.
     fn publish_snapshot(&mut self) {
         let Self {
             core,
@@ -841,9 +852,10 @@ impl Driver {
         let _ = client.map(|client| client.send(outcome));
     }
 
-    /// Asks the guard for two diagnoses that only the status uses: which firewall chains may drop
-    /// failing path checks, and whether another machine uses a VIP that this node holds. Such a
-    /// machine may stay silent until it gets an ARP or ND probe.
+    /// Sends the guard process the diagnostic orders that are due. It has to record the clients at
+    /// `local_ports`, list the firewall chains that may explain failing path checks, or probe
+    /// whether another machine uses a VIP that this node holds. Such a machine may stay silent
+    /// until it gets an ARP or ND probe.
     fn look_for_causes(&mut self) {
         let now = clock::now();
         if let Some(is_on) =
@@ -900,8 +912,8 @@ impl Driver {
         RunningVoters::of(&self.node.config, &self.core, clock::now())
     }
 
-    /// If a new daemon is starting, schedules a reload for the end of that attempt and returns
-    /// true.
+    /// If a new daemon is starting, schedules a reload for when that start has succeeded or failed,
+    /// and returns true. Otherwise returns false.
     fn postpone_reload(&mut self) -> bool {
         self.upgrade
             .as_mut()
@@ -924,8 +936,11 @@ impl Driver {
         )
     }
 
-    /// Applies a configuration that was read again.
+    /// Finishes a reload with the result of checking the configuration files: applies the new
+    /// configuration in this daemon, starts a new daemon for it, or reports the refusal to
+    /// `requester`.
     fn reload(&mut self, checked: Result<Box<Checked>, ErrorReport>, requester: Requester) {
+        // A reload by SIGHUP has no client that could get a refusal and try again.
         if requester.answer.is_none() && self.postpone_reload() {
             return;
         }

@@ -1,4 +1,5 @@
-//! The exchange with the other nodes: sealed messages, gossip, and the addresses of both.
+//! The control loop's communication with the other nodes: encrypted messages, gossip, and the
+//! choice of this node's own address and of the recipients.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -30,45 +31,47 @@ use chinthe_report::telemetry::Event;
 use chinthe_wire::message;
 use chinthe_wire::seal::{Channel, Keyring, Reject, SavedEnvelope};
 
-/// The maximum number of datagrams from peers that one round reads. It exceeds what fits into the
-/// sockets' buffers, so a round reads all that arrived before it, but a flood can't keep it
-/// reading.
+/// The maximum number of datagrams from other nodes that one round of the control loop reads. It
+/// exceeds what fits into the sockets' buffers, so a round reads all that arrived before it, but a
+/// flood can't keep it reading.
 const READ_LIMIT: usize = 2048;
-/// How long the own address has to be missing before the node uses another one. A restart of the
-/// network or a new DHCP lease removes an address for a moment.
+/// How long this node's own IP address has to be missing from the host before the node uses another
+/// one. A restart of the network or a new DHCP lease removes an address for a moment.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The shortest time between two updates of this node's values in gossip. Each one reads all
-/// backends.
+/// The shortest time between two updates of the key-value pairs that this node publishes by gossip.
+/// Each update has to go through all backends.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Network {
     pub(super) peers: Peers,
     pub(super) gossip: Gossip,
     pub(super) cluster: ClusterState,
-    /// Passes the seeds' host names to the background thread, which resolves them.
+    /// Passes the host names in `cluster.seeds` to the background thread, which resolves them.
     pub(crate) seed_names: watch::Sender<Vec<SeedName>>,
     /// Passes other nodes' reload requests to the background thread, which answers them.
     pub(crate) reload_requests: watch::Sender<Requests>,
-    /// The roster has changed, so the other members' gossip values have to be evaluated again.
+    /// Whether the roster (the list of the cluster's nodes) has changed since the other nodes'
+    /// gossip values were last evaluated. They then have to be evaluated again.
     pub(super) has_other_roster: bool,
-    /// An operator has chosen the node's name with `--node`.
+    /// Whether an operator has set this node's name with `--node`.
     is_name_chosen: bool,
     /// When this node looks for another address of its own. Set while its current address is
     /// missing from the host.
     check_address_at: Option<Time>,
-    /// A seed's host name resolves to other addresses than when this node last chose its own
-    /// address.
+    /// Whether a host name in `cluster.seeds` resolves to other addresses than when this node last
+    /// chose its own address.
     has_other_seeds: bool,
-    /// The core's revision and the cluster's start time when this node's gossip values were last
-    /// published. `None` forces the next publication, after a change that the revision doesn't
-    /// count.
+    /// The core's revision (a counter of its changes) and the cluster's start time when this node
+    /// last published its gossip values. `None` forces the next publication, after a change that
+    /// the revision doesn't count.
     published_revision: Option<(u64, u64)>,
     override_slots: gossip_keys::OverrideSlots,
     may_publish_at: Time,
     clock_offsets: ClockOffsets,
 }
 
-/// The state of the exchange with the peers, which a new daemon inherits in an upgrade.
+/// The state of the communication with the other nodes, which the old daemon passes to the new one
+/// in an upgrade.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct SavedNetwork {
@@ -84,7 +87,8 @@ struct SavedMember {
     address: IpAddr,
     incarnation: Incarnation,
     seen_at: Time,
-    /// The member's last advertisement, in the wire format.
+    /// The last advertisement (the periodic message with a node's state) that this member has sent,
+    /// in the wire format.
     advertisement: Vec<u8>,
 }
 
@@ -126,8 +130,9 @@ impl Network {
         }
     }
 
-    /// Restores the state of the old daemon after an upgrade. Returns its members and overrides as
-    /// inputs for the core, each with the time of its arrival.
+    /// Restores the communication state of the old daemon after an upgrade. Returns the other
+    /// nodes' last advertisements and the operator overrides as inputs for the core, each with the
+    /// time at which the core has to record it.
     pub(super) fn restore(&mut self, saved: SavedNetwork, now: Time) -> Vec<(Input, Time)> {
         self.peers.restore(&saved.envelopes, now);
         let members = saved.members.iter().filter_map(|member| {
@@ -158,8 +163,9 @@ impl Network {
         members.chain(overrides).collect()
     }
 
-    /// Reads the queued datagrams of the peers. Returns the messages for the core, and whether a
-    /// new peer waits for a first advertisement of this node.
+    /// Reads the queued datagrams from the other nodes. Returns their messages as inputs for the
+    /// core, and whether a node has just completed the handshake and needs a first advertisement
+    /// with this node's state.
     pub(super) fn read(
         &mut self,
         forwarding: &Forwarding,
@@ -243,7 +249,8 @@ impl Network {
         report.count_messages(Channel::Advertisement, "out", 1);
     }
 
-    /// Passes the roster's recipients to the sockets and to gossip. Returns whether they have changed.
+    /// Passes the addresses of the nodes that this node has to send to from the core to the peer
+    /// sockets and to gossip. Returns whether the addresses have changed.
     pub(super) fn update_recipients(&mut self, core: &Core) -> bool {
         let addresses = core.roster().recipients().iter();
         let recipients: Vec<_> = addresses
@@ -257,8 +264,8 @@ impl Network {
         true
     }
 
-    /// Returns the input for the core if the DNS result for a seed's host name is new. An empty result
-    /// keeps the previous addresses.
+    /// Handles the addresses that DNS has `found` for a `host` in `cluster.seeds`. Returns an input
+    /// for the core if they have changed. An empty result keeps the previous addresses.
     pub(super) fn read_seed(
         &mut self,
         host: String,
@@ -378,7 +385,9 @@ impl Network {
         self.evaluate_gossip(core, node)
     }
 
-    /// Returns the inputs for the core that follow from the other members' gossip values.
+    /// Evaluates the key-value pairs that the other nodes have published by gossip. Returns the
+    /// resulting inputs for the core, and passes the nodes' reload requests to the background
+    /// thread.
     pub(super) fn evaluate_gossip(&mut self, core: &Core, node: &Node) -> Vec<Input> {
         let changes = with_clocks(core, |clocks| {
             self.cluster
@@ -388,14 +397,14 @@ impl Network {
         changes.inputs
     }
 
-    /// Makes the next `publish` recompute this node's gossip values, because a verdict, an
-    /// override, a secret or the configuration has changed.
+    /// Makes the next `publish_gossip_values` recompute what this node publishes by gossip, because
+    /// a health state, an override, a secret or the configuration has changed.
     pub(super) fn mark_values_outdated(&mut self) {
         self.published_revision = None;
     }
 
-    /// Passes this node's values to gossip if they may have changed. Gossip sends only those that
-    /// have.
+    /// Recomputes the key-value pairs that this node publishes by gossip, if they may have changed,
+    /// and at most once per `PUBLISH_INTERVAL`. Gossip sends only the pairs that really differ.
     pub(super) fn publish(&mut self, core: &Core, node: &Node, secrets: &Keyring, now: Time) {
         let revision = (core.revision(), self.cluster.started);
         if now >= self.may_publish_at && self.published_revision.replace(revision) != Some(revision)
@@ -410,7 +419,9 @@ impl Network {
         }
     }
 
-    /// Follows a change of this machine's interfaces or addresses. Fails if the node has to stop.
+    /// Reacts to a change of this machine's interfaces or addresses: updates the peer sockets, and
+    /// notes whether the node's own address is missing. Fails if a new address shows that the node
+    /// has started under the wrong name, so that it has to stop.
     pub(super) fn follow_host(&mut self, node: &Node) -> Result<(), Failure> {
         let Node {
             config, identity, ..
@@ -438,8 +449,9 @@ impl Network {
     }
 
     /// Changes the node's own address if the current one has been missing for a while, or if the
-    /// configured one is back. A node without live peers also chooses again when its seeds resolve
-    /// to other addresses. Returns the new address.
+    /// configured one is back. A node without live peers also chooses again when the names in
+    /// `cluster.seeds` resolve to other addresses. Returns the new address, or `None` without a
+    /// change.
     pub(super) fn check_address(
         &mut self,
         core: &Core,
@@ -480,7 +492,8 @@ impl Network {
     }
 }
 
-/// The latest DNS result for a seed's host name.
+/// The addresses from the latest DNS lookup of `host`, a name in `cluster.seeds`. Empty if there
+/// are none.
 fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
     let mut entries = core.roster().entries().iter();
     let seed = entries.find(|named| named.node.is_seed_name(host));
@@ -488,7 +501,8 @@ fn addresses_of_seed(core: &Core, host: &str) -> Vec<IpAddr> {
         .unwrap_or_default()
 }
 
-/// Calls `read` with the clocks of all members at this moment.
+/// Calls `read` with this node's current wall-clock and monotonic time, and with the offset of each
+/// other node's wall clock.
 fn with_clocks<T>(core: &Core, read: impl FnOnce(Clocks<'_>) -> T) -> T {
     let wall = wall_clock();
     let now = clock::now();

@@ -1,4 +1,5 @@
-//! Operator overrides that are set on this node: checks, and how they reach the core.
+//! The validation and creation of the overrides that an operator sets on this node. An override is
+//! a manual setting such as the drain of a backend or node, or the move of a VIP.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,8 +15,9 @@ use chinthe_report::admin::{OverrideRefused, OverrideRequest, OverrideSetting};
 use chinthe_report::status::{describe_shortage, list};
 use chinthe_wire::{member_id, vip_id};
 
-/// Checks that the names in an override request exist. Returns the override's target; for a VIP in
-/// a group that is the group's leader.
+/// Checks that the names in an operator's override request exist, and returns the backend, VIP or
+/// node that the override applies to. For a VIP in a group of VIPs that move together, that is the
+/// group's leading VIP.
 pub(super) fn check(
     core: &Core,
     node: &Node,
@@ -46,8 +48,9 @@ pub(super) fn check(
     })
 }
 
-/// Refuses the drain of a node unless it may be switched off, together with those that are drained
-/// already.
+/// Refuses a request to drain a node if a VIP would not be served without that node and the nodes
+/// that are drained already, or if the ports of a remaining node are not checked yet. Other
+/// requests and forced ones pass.
 pub(super) fn check_spares(
     core: &Core,
     node: &Node,
@@ -102,8 +105,8 @@ pub(super) fn check_spares(
     Ok(())
 }
 
-/// Refuses a `move` unless its destination would then be the first node in the order. `target` is the
-/// result of [`check`].
+/// Refuses a request to move a VIP unless the destination node would then rank first among the
+/// candidates for that VIP. Other requests pass. `target` is the result of [`resolve_target`].
 pub(super) fn check_move(
     core: &Core,
     node: &Node,
@@ -158,15 +161,17 @@ pub(super) fn check_move(
     })
 }
 
-/// The name of this node or of a running member.
+/// The name of the cluster member `id`. Any id that is not among the other members gives this
+/// node's own name.
 fn name_of<'a>(id: MemberId, core: &'a Core, node: &'a Node) -> &'a str {
     core.members()
         .get(id)
         .map_or(&node.identity.name, |member| member.name())
 }
 
-/// Whether the drain of a node has just ended. Its checks may still have their results from the
-/// operator's work there.
+/// Whether an operator has ended the drain of a node within the last 20 s, among the nodes whose
+/// names `counts` accepts. Such a node's checks may still have results from the time of its
+/// maintenance.
 fn has_returning_node(core: &Core, counts: impl Fn(&str) -> bool) -> bool {
     const RETURN_MILLISECONDS: u64 = 20_000;
     core.overrides().iter().any(|(target, entry)| {
@@ -177,8 +182,8 @@ fn has_returning_node(core: &Core, counts: impl Fn(&str) -> bool) -> bool {
     })
 }
 
-/// Builds an override written by this node, with a timestamp that is later than those of all
-/// overrides in the core.
+/// Builds the override for an operator's `setting`, with this node as its author. Its timestamp is
+/// later than those of all overrides in the core. It expires after `duration`, if there is one.
 pub(super) fn entry(
     core: &Core,
     node: &Node,

@@ -1,5 +1,6 @@
-//! The replacement of the daemon by a new one: the order in which the parts pass their sockets and
-//! their state on. Each part saves and restores itself, and `crate::upgrade` has the exchange.
+//! The control loop's steps in an upgrade, in which a new daemon process replaces the running one:
+//! the order in which the components pass their sockets and their state on. Each component saves
+//! and restores itself, and `crate::upgrade` has the protocol between the daemons.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +42,8 @@ struct State {
     guard: SavedGuard,
     report: SavedReport,
     clients: ClientHistory,
-    /// The VIPs whose `notify` has to run again, each with the cause.
+    /// The VIPs whose `notify` commands the new daemon has to run again, each with the cause to
+    /// report in that run.
     owed_notify: BTreeMap<VipId, Cause>,
     /// If a reload has caused the upgrade: the changed options, and who has requested the reload.
     /// The new daemon logs both.
@@ -49,7 +51,9 @@ struct State {
     reload_again: bool,
 }
 
-/// What a new daemon has prepared, and uses only after it has taken over.
+/// What a new daemon has received or opened during an upgrade, and uses only when it takes over
+/// from the old one: the link to that daemon, sockets, listeners, and the digest of its
+/// configuration files.
 pub(crate) struct Inheritance {
     pub(crate) link: Link,
     pub(crate) sockets: Sockets,
@@ -59,7 +63,9 @@ pub(crate) struct Inheritance {
 
 // In the old daemon.
 
-/// Starts a new daemon. This one works as usual meanwhile.
+/// Starts a new daemon process, for an upgrade, a reload, or a trial of the configuration. The
+/// running daemon works as usual meanwhile. If no daemon can be started now, the requester gets the
+/// error.
 pub(super) fn start_attempt(driver: &mut Driver, reason: StartReason) {
     let is_signal = matches!(
         reason,
@@ -123,8 +129,9 @@ fn start_thread(
     )
 }
 
-/// Passes the state to a new daemon once that is ready. Returns `Some` if the new daemon has
-/// accepted it; from then on this daemon must send nothing to other nodes.
+/// Continues a running upgrade, if there is one: passes this daemon's state to the new daemon once
+/// that is ready. Returns `Some` if the new daemon has accepted the state; from then on this daemon
+/// must send nothing to other nodes.
 pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, StartReason)> {
     let mut attempt = driver.upgrade.take()?;
     match (hand_over(driver, &mut attempt), attempt.reason) {
@@ -147,8 +154,9 @@ pub(super) fn continue_attempt(driver: &mut Driver) -> Option<(NewDaemon, StartR
     None
 }
 
-/// Offers the state to the new daemon when both daemons are ready. Returns true if the new daemon
-/// has accepted the state or has passed its trial, and false while the attempt continues.
+/// Offers this daemon's state to the new daemon when both are ready. Returns true if the new daemon
+/// has accepted the state, or if it was started only to try a configuration and is ready. Returns
+/// false if this has to be called again.
 fn hand_over(driver: &mut Driver, attempt: &mut Attempt) -> Result<bool, ErrorReport> {
     let Attempt {
         deadline,
@@ -224,7 +232,8 @@ fn report_refusal(driver: &mut Driver, reason: StartReason, refused: ErrorReport
     }
 }
 
-/// Ends everything except the open connections, after the new daemon has accepted the state.
+/// Shuts down the old daemon's work, except its open connections, after the new daemon has accepted
+/// its state. Replies to the operator who has requested the upgrade.
 pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason) -> Replaced {
     driver.admin.pause.send_replace(true);
     driver.services.proxy.set_forwarded(Forwarded::default());
@@ -276,8 +285,8 @@ pub(super) fn retire(mut driver: Driver, mut new: NewDaemon, reason: StartReason
 
 // In the new daemon.
 
-/// Waits for the state of the old daemon, and continues its work. Fails if the old daemon has
-/// cancelled the upgrade and keeps running.
+/// In a new daemon: waits for the state of the old daemon, and continues that daemon's work. Fails
+/// if the old daemon has cancelled the upgrade and keeps running.
 pub(super) fn take_over(driver: &mut Driver, inheritance: Inheritance) -> io::Result<()> {
     let Inheritance {
         mut link,

@@ -1,7 +1,7 @@
-//! The log's levels `debug` and `trace`: why a VIP moves or stays.
+//! The log lines at the levels `debug` and `trace` that show why a VIP moves or stays.
 //!
-//! The core doesn't log. So these lines are derived from its inputs and outputs, and from the status.
-//! Most of those repeat many times a second, and `debug` has only their changes.
+//! The core doesn't log, so this module derives the lines from the core's inputs and outputs, and
+//! from the status. Most of these repeat many times a second, so `debug` logs only their changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,10 +13,12 @@ use chinthe_core::{Advertisement, Core, Input, MemberId, Message, Output, Time, 
 use chinthe_privileged::clock;
 use chinthe_report::status::Status;
 
-/// A topic without a line for this long is forgotten, so its next line is logged again.
+/// How long the decision log keeps the last line of a topic that doesn't recur. After that time, an
+/// identical line counts as a change and is logged again.
 const MEMORY: Duration = Duration::from_secs(5);
 
-/// The latest line about each topic.
+/// Writes debug lines about the core's decisions. It stores the latest line about each topic, such
+/// as one node's advertisement for one VIP, and logs a line only if it differs from the stored one.
 #[derive(Debug, Default)]
 pub(crate) struct DecisionLog {
     latest: BTreeMap<String, (String, Time)>,
@@ -24,7 +26,7 @@ pub(crate) struct DecisionLog {
 }
 
 impl DecisionLog {
-    /// Whether the log's filter admits these lines.
+    /// Whether the log level includes `debug`, so that the lines of the decision log are written.
     pub(crate) fn is_enabled() -> bool {
         enabled!(Level::DEBUG)
     }
@@ -110,7 +112,8 @@ impl DecisionLog {
         }
     }
 
-    /// Logs the changes in the order of the nodes, as `chinthe explain` shows it.
+    /// Logs each change in the ranking of the candidate nodes for a VIP, as `chinthe explain` shows
+    /// it.
     pub(crate) fn log_order_of_nodes(&mut self, status: &Status) {
         for vip in &status.vips {
             for candidate in &vip.candidates {
@@ -135,7 +138,8 @@ impl DecisionLog {
         }
     }
 
-    /// `direction` is `from` or `to`.
+    /// Logs a message that this node has exchanged with the node `other`, unless it repeats the
+    /// last one. `direction` is `from` for a received message and `to` for a sent one.
     fn log_message(&mut self, message: &Message, direction: &str, other: MemberId, core: &Core) {
         let node = node_name(core, other);
         let (kind, text) = match message {
@@ -257,7 +261,8 @@ impl DecisionLog {
         }
     }
 
-    /// Stores the text of a topic, and returns whether it differs from the last one.
+    /// Stores `text` as the latest line about `topic`. Returns whether it differs from the previous
+    /// one.
     fn has_changed(&mut self, topic: &str, text: &str) -> bool {
         let now = clock::now();
         if now >= self.cleans_up_at {
@@ -273,7 +278,7 @@ fn vip_name(core: &Core, id: VipId) -> &str {
     core.vip(id).map_or("unknown", |vip| vip.name())
 }
 
-/// The name of another node.
+/// The name of another node in the roster (the list of known nodes), or `unknown`.
 fn node_name(core: &Core, id: MemberId) -> &str {
     core.roster().get(id).map_or("unknown", |node| &node.name)
 }

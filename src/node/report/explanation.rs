@@ -27,8 +27,9 @@ struct CandidateView<'a> {
     address: IpAddr,
     silent_for: Duration,
     advertised: VipAdvertisement,
-    /// Whether this node's configuration has the candidate's priority and checks, so that the parts
-    /// of its priority can be shown.
+    /// Whether this node's configuration has the candidate's priority and checks, so that the
+    /// status can show how the candidate's priority adds up. False if the two configurations
+    /// differ, or if this node is a witness.
     is_comparable: bool,
 }
 
@@ -42,7 +43,8 @@ impl CandidateView<'_> {
     }
 }
 
-/// A tracked service or check, with its result on a candidate and its effect on the priority.
+/// A service or check that a VIP tracks, with its result on one candidate node and its effect on
+/// that node's priority.
 struct TrackResult<'a> {
     track: &'a Track,
     weight: Weight,
@@ -52,7 +54,9 @@ struct TrackResult<'a> {
 }
 
 impl TrackResult<'_> {
-    /// The entry in the sum of the priority. `None` if it adds nothing, and no lost backend is the reason.
+    /// The points that this tracked service or check adds to the node's priority, as the status
+    /// shows them. `None` if it makes the node ineligible, or if it adds 0 points and unreachable
+    /// backends are not the reason.
     fn to_status(&self) -> Option<status::Contribution> {
         let Contribution::Points(points) = self.contribution else {
             return None;
@@ -150,7 +154,8 @@ impl Explainer<'_> {
         own.into_iter().chain(others).collect()
     }
 
-    /// Whether the node `id` uses a majority quorum but is missing from a list of voters.
+    /// Whether the node `id` is missing from the list of voters of this node or of a running
+    /// member. Nodes that don't use a majority quorum have no such list, and don't count.
     fn is_unlisted(&self, id: MemberId) -> bool {
         let others = self
             .core
@@ -174,7 +179,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// The part of a tracked service's backends that the node `id` reaches. `None` for a check.
+    /// How many of a tracked service's backends the node `id` reaches. `None` if `tracked` is a
+    /// check.
     fn reach(&self, tracked: Tracked, id: MemberId) -> Option<Reach> {
         let Tracked::Service(service) = tracked else {
             return None;
@@ -206,7 +212,9 @@ impl Explainer<'_> {
         vip.track.iter().map(evaluate).collect()
     }
 
-    /// Why a node holds the VIP or doesn't, and the parts of its priority.
+    /// Explains why the node `view` holds the VIP or doesn't, and how its priority adds up. `place`
+    /// is its position in the ranking, from 0. `better` names the best node, if that outranks the
+    /// holder.
     fn explain(
         &self,
         vip: &config::Vip,
@@ -356,7 +364,8 @@ impl Explainer<'_> {
         }
     }
 
-    /// The first service or check with weight 0 that keeps a node from holding the VIP.
+    /// Describes the first tracked service or check that keeps the node `view` from holding the
+    /// VIP. A failure has that effect if the VIP tracks it with weight 0.
     fn unmet_condition(&self, vip: &config::Vip, view: &CandidateView<'_>) -> Option<String> {
         let mut tracks = self.tracks(vip, view).into_iter();
         let TrackResult { track, result, .. } =
@@ -382,7 +391,8 @@ impl Explainer<'_> {
     }
 }
 
-/// Puts the first few faults of a node into words.
+/// Describes up to four faults of a node, such as a silent gateway or a failed check, one text
+/// each.
 pub(crate) fn describe_faults(faults: &[Indicator], config: &Config) -> Vec<String> {
     const MOST_NAMED: usize = 4;
     let describe = |indicator: &Indicator| {
@@ -405,8 +415,9 @@ pub(crate) fn describe_faults(faults: &[Indicator], config: &Config) -> Vec<Stri
     texts.into_iter().take(MOST_NAMED).collect()
 }
 
-/// Puts the policy's `reason` for a candidate into words. `delay` is the remaining time of its wait.
-/// `better` is the name of the first node in the order, unless that is the holder.
+/// Describes in a sentence why the candidate `view` holds the VIP or doesn't, from the `reason`
+/// that the core's policy gives. `delay` is how long the candidate still has to wait. `better`
+/// names the best node, if that outranks the holder.
 fn reason_text(
     reason: Reason,
     delay: Duration,

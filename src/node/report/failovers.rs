@@ -23,48 +23,55 @@ use chinthe_proxy::{ConnectWatch, Proxy};
 use chinthe_report::telemetry::{Event, FailoverTrace, Metrics, Takeover, Tracing};
 use chinthe_wire::member_id;
 
-/// How long a new holder waits for its first client.
+/// How long after a takeover this node waits for the first client connection, to add it to the
+/// failover's trace.
 const FIRST_CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// For this long after a takeover, the durations of backend connects are recorded as part of the
 /// failover. Clients retransmit their SYN after 1 and 3 s.
 const AFTER_TAKEOVER: Duration = Duration::from_secs(5);
 
-/// The takeovers of all VIPs, as this node sees them.
+/// Reports the takeovers of all VIPs, as this node sees them, to the log, the metrics and the
+/// traces.
 pub(crate) struct FailoverReport {
     cluster: String,
-    /// When the cluster started, which is a part of each trace id. See
-    /// [`ClusterState::started`](crate::cluster::state::ClusterState::started).
+    /// When the cluster started, in milliseconds since the epoch. It is a part of each trace id.
+    /// See [`ClusterState::started`](crate::cluster::state::ClusterState::started).
     pub(crate) cluster_started: u64,
     node: Identity,
     vips: BTreeMap<VipId, VipHistory>,
-    /// `None` if no collector for traces is configured.
+    /// The exporter of traces. `None` if no collector for traces is configured.
     tracing: Option<Tracing>,
     /// Measures the proxy's connects to backends after this node's latest takeover.
     connects: Option<ConnectsAfterTakeover>,
-    /// The value of [`Core::vip_decisions`] when the holders were last compared. While it is
-    /// unchanged, no VIP has moved.
+    /// The core's counter of decisions, [`Core::vip_decisions`], when this report last looked for
+    /// new holders. While the counter is unchanged, no VIP has moved.
     reported_decisions: u64,
 }
 
-/// The latest changes of one VIP.
+/// The last observed state, priority and holder of one VIP, and the progress of its takeover by
+/// this node.
 #[derive(Default)]
 struct VipHistory {
     name: String,
     /// When the VIP's state on this node last changed.
     state_since: Timestamp,
-    /// This node's effective priority that was last seen while the node was a candidate.
+    /// This node's effective priority for the VIP, as last seen while the node was eligible to hold
+    /// it.
     priority: Option<u8>,
-    /// The holder that was last seen.
+    /// The node that was last seen holding the VIP. It stays set while the VIP has no holder.
     holder: Option<MemberId>,
     /// When this node last saw the VIP get or lose a holder.
     holder_since: Timestamp,
     /// Since when the VIP has had no holder. `None` while it has one.
     vacant_since: Option<Time>,
-    /// Set while this node has the address and has not announced it yet.
+    /// This node's takeover of the VIP, from the moment at which it has the address until its first
+    /// announcement (gratuitous ARP or neighbour advertisement).
     acquired: Option<Acquired>,
-    /// When the guard got the order to remove the address.
+    /// When this node ordered its guard process to remove the VIP's address. The VIP's next change
+    /// of state clears it.
     release_ordered_at: Option<Time>,
-    /// Set from this node's takeover until the first client connects.
+    /// The takeover whose trace still lacks the first client connection. Set from this node's
+    /// takeover until a client connects or `FIRST_CLIENT_TIMEOUT` has passed.
     awaited_client: Option<AwaitedClient>,
 }
 
@@ -105,8 +112,8 @@ impl VipHistory {
         }
     }
 
-    /// Reports a change of this node's effective priority. That of a node which is starting or is no
-    /// candidate has no effect, and is not reported.
+    /// Logs a change of this node's effective priority for the VIP. Nothing is logged while the
+    /// node is starting or is ineligible, because its priority then has no effect.
     fn report_priority(&mut self, vip: &VipInstance) {
         if vip.state() == VipState::Initialize {
             return;
@@ -120,8 +127,9 @@ impl VipHistory {
         }
     }
 
-    /// Records the VIP's current holder. Returns a move if it differs from the last one. `None` as
-    /// the holder is no move, because the VIP is vacant for a moment in every takeover.
+    /// Records the VIP's current holder. Returns a move if that is another node than the last
+    /// holder. Losing the holder (`None`) is no move, because the VIP is vacant for a moment in
+    /// every takeover.
     fn update_holder(&mut self, holder: Option<MemberId>, now: Time) -> Option<Move> {
         let before = if self.vacant_since.is_some() {
             None
@@ -175,8 +183,8 @@ impl FailoverReport {
         }
     }
 
-    /// Restores what the old daemon has reported about a VIP, so that an upgrade isn't logged as a
-    /// move.
+    /// Restores a VIP's holder and the time of its last change of state after an upgrade, so that
+    /// the new daemon doesn't log the existing holder as a move.
     pub(crate) fn restore(&mut self, vip: VipId, state_since: Timestamp, holder: Option<MemberId>) {
         if let Some(vip) = self.vips.get_mut(&vip) {
             vip.state_since = state_since;
@@ -240,8 +248,8 @@ impl FailoverReport {
         }
     }
 
-    /// Reports a takeover to the log, the metrics and the traces. Call this when the guard has sent
-    /// the first announcement of a newly acquired VIP.
+    /// Reports this node's takeover of a VIP to the log, the metrics and the traces. Call this when
+    /// the guard process has sent the first gratuitous ARP or neighbour advertisement for it.
     pub(crate) fn complete_takeover(
         &mut self,
         vip: VipId,
@@ -297,7 +305,8 @@ impl FailoverReport {
         }
     }
 
-    /// Reports VIPs that have another priority or holder than before. True if any has moved.
+    /// Logs each VIP whose holder, or whose priority on this node, has changed since the last call.
+    /// Returns whether any VIP has moved to another node.
     pub(crate) fn report_decisions(&mut self, core: &Core, now: Time) -> bool {
         if std::mem::replace(&mut self.reported_decisions, core.vip_decisions())
             == core.vip_decisions()
@@ -354,8 +363,8 @@ impl FailoverReport {
         has_moved
     }
 
-    /// Reports the first client of a new holder, and how long its first connects to the backends
-    /// take.
+    /// After a takeover by this node, adds the first client connection to the trace, and records in
+    /// the metrics how long the first connects to the backends take.
     pub(crate) fn report_connections(
         &mut self,
         proxy: &Proxy,
@@ -422,7 +431,7 @@ impl FailoverReport {
     }
 }
 
-/// All connections that this node has accepted since its start.
+/// The number of client connections that this node has accepted since its start, over all services.
 fn accepted_connections(proxy: &Proxy) -> u64 {
     proxy
         .service_counters()

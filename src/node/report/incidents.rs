@@ -10,7 +10,8 @@ use chinthe_proxy::Source;
 use chinthe_report::status::{Peer, Problem};
 use chinthe_wire::seal::Reject;
 
-/// An incident whose end can't be observed is reported for this long after it was last seen.
+/// How long the status reports a fault whose end can't be observed, counted from its last
+/// occurrence.
 pub(super) const RECENT: Duration = Duration::from_secs(10);
 /// How long the status reports that a service has closed a client for lack of a backend. This is
 /// shorter than `RECENT`, because waiting clients are still closed some seconds after the repair.
@@ -18,19 +19,20 @@ const TURNED_AWAY: Duration = Duration::from_secs(5);
 /// For this long after a backend has come up, closed clients are not counted as a problem. The
 /// proxy needs that time to get the new pool and to report the clients that it closed before.
 const PROXY_DELAY: Duration = Duration::from_millis(250);
-/// How long the status reports that the firewall drops packets for an old holder, unless later
-/// packets pass. It is long because the clients of stalled connections retransmit less and less
-/// often.
+/// How long the status reports that the firewall drops the packets which this node passes on to a
+/// VIP's previous holder, unless later packets pass. It is long because the clients of stalled
+/// connections retransmit less and less often.
 const DROPS_COUNT_FOR: Duration = Duration::from_secs(60);
 /// How long the status reports a long pause of the control loop, so that an operator sees it.
 const STALL_COUNTS_FOR: Duration = Duration::from_secs(300);
-/// A second holder that appears within this time after a pause has taken the VIP during the pause.
+/// If a second holder of a VIP appears within this time after a pause of this node's control loop,
+/// that node is assumed to have taken the VIP during the pause.
 const AFTER_PAUSE: Duration = Duration::from_secs(1);
 /// The interval of the ARP or ND probes with which a holder looks for other machines that use its
 /// VIPs.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer's refused messages become a problem only if they keep arriving for this long. A single
-/// datagram proves little.
+/// Rejected messages from a peer, such as those with a wrong secret, become a problem only if they
+/// keep arriving for this long. A single datagram proves little.
 const REPEATED: Duration = Duration::from_secs(2);
 /// The maximum number of source addresses whose refused messages are tracked. It needs a limit
 /// because source addresses can be forged.
@@ -61,11 +63,13 @@ pub(crate) struct Incidents {
     late_at: Option<Time>,
     /// When the control loop last continued after a pause of any length.
     resumed_at: Option<Time>,
-    /// When this node last found that another one had taken a VIP during such a pause.
+    /// When this node last found that another node had taken one of its VIPs while its control loop
+    /// was paused.
     replaced_at: Option<Time>,
-    /// Why the latest reload was refused.
+    /// The error of the latest reload of the configuration. `None` if it succeeded.
     pub(crate) reload_error: Option<String>,
-    /// Why the files on disk are invalid, after a reload of the cluster has checked them.
+    /// Why this node's configuration files on disk are invalid, as found by the check step of a
+    /// cluster-wide reload.
     pub(crate) file_error: Option<String>,
 }
 
@@ -77,7 +81,8 @@ struct Refused {
 }
 
 impl Incidents {
-    /// The problems of the node as a whole. `peer_at` names the node at an address.
+    /// The problems that the recorded incidents show for the node as a whole, such as rejected
+    /// peers or a refused reload. `peer_at` returns the name of the node at an address.
     pub(crate) fn problems(
         &self,
         peer_at: impl Fn(IpAddr) -> Peer,
@@ -117,8 +122,8 @@ impl Incidents {
         problems
     }
 
-    /// Records that the control loop was late. By itself that is a problem only if it has used up
-    /// more than a quarter of `hang_timeout`.
+    /// Records that the control loop ran `late` by this duration. By itself that is a problem only
+    /// if it exceeds a quarter of `hang_timeout`.
     pub(crate) fn record_stall(&mut self, late: Duration, hang_timeout: Duration, now: Time) {
         self.resumed_at = Some(now);
         if late > hang_timeout / 4 {
@@ -126,8 +131,9 @@ impl Incidents {
         }
     }
 
-    /// Records that another member holds a VIP of this node, too. No node takes an address that
-    /// still answers, so after a pause this shows that the kernel has paused, too.
+    /// Records that another member also holds a VIP that this node holds. Just after a pause of the
+    /// control loop, this shows that the whole machine was paused: no node takes over an address
+    /// for which the kernel still answers.
     pub(crate) fn record_second_holder(&mut self, now: Time) {
         if self
             .resumed_at
@@ -147,13 +153,13 @@ impl Incidents {
         self.risen.retain(|id, _| core.service(*id).is_some());
     }
 
-    /// Records that a backend of the service has become up.
+    /// Records that a backend of the service has gone from down to up.
     pub(crate) fn record_rise(&mut self, service: ServiceId, now: Time) {
         self.risen.insert(service, now);
     }
 
-    /// Records that a client was closed because no backend served it: all of them refuse
-    /// connections or are full.
+    /// Records that a client was closed because no backend served it: all backends refuse
+    /// connections or are full. Ignored for `PROXY_DELAY` after a backend has come up.
     pub(crate) fn record_turned_away(&mut self, service: ServiceId, now: Time) {
         if self
             .risen
@@ -175,7 +181,8 @@ impl Incidents {
             .is_some_and(|at| now.since(*at) < TURNED_AWAY)
     }
 
-    /// Records that a service has reached a limit of connections.
+    /// Records that a service has reached a connection limit. `source` is the client address that
+    /// had most of the connections, if there was one.
     pub(crate) fn record_main_source(&mut self, service: ServiceId, source: Option<Source>) {
         self.main_sources.insert(service, source);
     }
@@ -208,7 +215,8 @@ impl Incidents {
         }
     }
 
-    /// The addresses whose messages have been refused for a while, with the reason.
+    /// The source addresses whose messages this node has been rejecting for at least `REPEATED`,
+    /// each with the latest reason.
     fn refused(&self, now: Time) -> impl Iterator<Item = (IpAddr, Reject)> {
         let recent = self.refused.iter().filter(move |(_, refused)| {
             now.since(refused.last) < RECENT && refused.last.since(refused.since) >= REPEATED
@@ -227,7 +235,7 @@ impl Incidents {
         self.member_macs.contains_key(&mac)
     }
 
-    /// Records that a machine outside the cluster has answered for a VIP.
+    /// Records that a machine outside the cluster has answered ARP or ND for a VIP's address.
     pub(crate) fn record_foreign_host(&mut self, vip: VipId, mac: Mac, now: Time) {
         self.foreign_hosts.insert(vip, (mac, now));
     }

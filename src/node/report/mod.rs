@@ -126,7 +126,8 @@ impl Reporter {
         }
     }
 
-    /// Logs the changes of holders, readiness and members.
+    /// Logs the changes since the last call: which node holds each VIP, whether this node is ready,
+    /// and which members have joined, died or left.
     pub(crate) fn report_changes(
         &mut self,
         core: &Core,
@@ -145,7 +146,7 @@ impl Reporter {
         self.status.report_members(core, &self.metrics, now);
     }
 
-    /// Publishes a copy of the state, from which other threads build the status.
+    /// Publishes a snapshot of the control loop's state, from which other threads build the status.
     #[expect(clippy::too_many_arguments, reason = "the snapshot is of all parts")]
     pub(crate) fn publish(
         &mut self,
@@ -339,8 +340,9 @@ impl Reporter {
         }
     }
 
-    /// Measures how long an override from another node took to arrive. Skipped while this node
-    /// starts, because it then receives old overrides.
+    /// Records in the metrics how long an operator's override (such as a drain) that was set on
+    /// another node took to arrive by gossip. Skipped while this node starts, because it then
+    /// receives old overrides.
     pub(crate) fn measure_convergence(&self, entry: Override, core: &Core, node: &Node) {
         if entry.stamp.writer != member_id(&node.identity.name)
             && !entry.is_tombstone()
@@ -523,7 +525,8 @@ impl Reporter {
     }
 }
 
-/// The `channel` label of a peer message. Messages from a guard count as advertisements.
+/// The value of the metrics' label `channel` for a message between nodes. Messages from a node's
+/// guard process count as advertisements.
 fn metric_label(channel: seal::Channel) -> &'static str {
     if channel == seal::Channel::Guard {
         seal::Channel::Advertisement.as_str()

@@ -1,7 +1,8 @@
-//! The status with its problems, built on the background thread from the driver's latest snapshot.
+//! Builds the status and searches for problems, on the background thread, from the control loop's
+//! latest snapshot.
 //!
-//! The problems are also searched without a request, because they go to the log, to systemd and to
-//! the other nodes.
+//! The search also runs when no client requests the status, because the problems go to the log, to
+//! systemd and to the other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -39,7 +40,7 @@ pub(crate) struct Observer {
     history: Mutex<History>,
 }
 
-/// What earlier snapshots have shown.
+/// The state that the search for problems keeps from one snapshot to the next.
 #[derive(Default)]
 struct History {
     traffic: TrafficWatch,
@@ -58,7 +59,8 @@ impl Observer {
         }
     }
 
-    /// The driver's latest snapshot. `None` only before the admin server accepts clients.
+    /// The latest snapshot of the control loop's state. `None` only before the admin server accepts
+    /// clients.
     pub(crate) fn snapshot(&self) -> Option<Arc<Snapshot>> {
         self.snapshots.borrow().clone()
     }
@@ -81,7 +83,8 @@ impl Observer {
         snapshot.summary(snapshot.all_problems(&own, clock::now()))
     }
 
-    /// The problems that this node sees itself, and that have lasted for long enough.
+    /// Searches the snapshot for the problems that this node sees itself, and updates their
+    /// history. Returns those that have lasted long enough to be reported.
     fn own_problems(&self, snapshot: &Snapshot, counters: &Counters) -> Vec<Problem> {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
         history.traffic.update(counters, snapshot.now);
@@ -97,8 +100,9 @@ impl Observer {
         history.problems.update(found, snapshot.now)
     }
 
-    /// Searches each new snapshot for problems, and logs them. `publish` gets the values for
-    /// gossip.
+    /// Runs until the control loop ends: searches each new snapshot for problems, logs them, and
+    /// sends a summary of the status to `summaries`. `publish` gets the gossip keys and values for
+    /// this node's problems and connection counts, whenever they change.
     pub(crate) async fn report(
         &self,
         summaries: watch::Sender<Summary>,
@@ -135,11 +139,12 @@ impl Observer {
     }
 }
 
-/// The messages of problems, by their kinds and subjects.
+/// The message text of each logged problem, by the problem's kind and subject (such as a VIP or a
+/// backend).
 type Messages = BTreeMap<(ProblemKind, Subject), String>;
 
-/// Logs each problem that has begun since `before` with its hint, and each one that has ended.
-/// Returns the present ones.
+/// Logs each problem that is not in `before`, with its hint, and each one in `before` that has
+/// ended. Returns the messages of the current problems, which are `before` in the next call.
 fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messages {
     // Problems of these kinds are not logged here, because their beginning and end have log events
     // of their own.
@@ -176,11 +181,12 @@ fn log_changes(problems: &[Problem], node: &str, mut before: Messages) -> Messag
     present
 }
 
-/// Addresses of backends' names.
+/// A set of server addresses, each with the backend whose host name resolves to it.
 type Addresses = BTreeSet<(BackendName, SocketAddr)>;
 
-/// Emits an event for each address that has gone down since `before`, and for each one that is up
-/// again. Returns those that are down.
+/// For backends with a host name, emits an event for each resolved address that has gone down, and
+/// for each one that is up again. `before` has the addresses that were down at the last call.
+/// Returns those that are down now.
 fn emit_address_events(problems: &[Problem], core: &Core, mut before: Addresses) -> Addresses {
     let mut down = Addresses::new();
     for problem in problems {

@@ -1,6 +1,6 @@
-//! The one verdict on whether a service or a local program has an outage. It follows from the holders of
-//! the VIPs and from the problems of all nodes. The first line of the status, the page, the metrics
-//! and the critical alerts only show it.
+//! Decides whether a service, or a local program at a VIP, has an outage. That follows from the
+//! holders of the VIPs and from the problems of all nodes. The first line of the status, the status
+//! page, the metrics and the critical alerts all show this one result.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use chinthe_report::status::{
 };
 use chinthe_wire::service_id;
 
-/// Enters the outages of the services and VIPs in `status`. `problems` has each problem with the node
-/// that sees it.
+/// Determines the outages of the services and VIPs, and stores them in `status`. `problems` has
+/// each problem with the name of the node that reports it.
 pub(super) fn judge(status: &mut Status, config: &Config, problems: &[(&str, &Problem)]) {
     if problems.is_empty() {
         return;
@@ -67,7 +67,8 @@ pub(super) fn judge(status: &mut Status, config: &Config, problems: &[(&str, &Pr
     }
 }
 
-/// Whether a VIP has lacked a holder for longer than it does in each move. Only then is that a problem.
+/// Whether a VIP has no holder, and a node reports that as a problem. Nodes report it only when it
+/// lasts longer than the short gap that each move has.
 fn is_vacant(vip: &Vip, problems: &[(&str, &Problem)]) -> bool {
     vip.holder.is_none()
         && problems.iter().any(|(_, problem)| match problem {
@@ -83,7 +84,8 @@ fn of_service_at(vip: &Vip, name: &str, problems: &[(&str, &Problem)]) -> Option
     at_vips(name, &[vip], |node| vip.share_of(node) > 0.0, problems)
 }
 
-/// The outages of a VIP's local programs, for [`Vip::outages`].
+/// The outages of the programs that serve a VIP's clients directly on the nodes, without the proxy,
+/// by the name of their port or check. The result is for [`Vip::outages`].
 fn of_programs(
     configured: &config::Vip,
     config: &Config,
@@ -148,9 +150,11 @@ fn lacks_listener(vip: &Vip, port: u16, problems: &[(&str, &Problem)]) -> bool {
     })
 }
 
-/// The outage of the service or local port with this name, at VIPs that all have a holder.
+/// The outage, if any, of the service or local port called `name` at these `vips`. Each of the VIPs
+/// must have a holder.
 ///
-/// A problem is an outage only on a node that `gets_clients`; elsewhere it costs only redundancy.
+/// A problem is an outage only on a node for which `gets_clients` is true. On other nodes it only
+/// reduces redundancy.
 fn at_vips(
     name: &str,
     vips: &[&Vip],
@@ -206,8 +210,9 @@ fn at_vips(
     outages.pop_first()
 }
 
-/// Whether a port is closed on all nodes that serve a VIP. `failed` has its failed path checks,
-/// each with the node that runs it.
+/// Whether a port is closed on all nodes that serve a VIP. `failed` has the port's failed path
+/// checks (test connections along the clients' path), each with the node that runs it. On the
+/// holder, the port counts as closed only if the checks of all checking nodes fail.
 fn is_closed(vip: &Vip, failed: &BTreeSet<(&str, &CheckedPath)>) -> bool {
     let fails_by_router = failed
         .iter()
@@ -229,7 +234,8 @@ fn is_closed(vip: &Vip, failed: &BTreeSet<(&str, &CheckedPath)>) -> bool {
     })
 }
 
-/// The nodes that get a VIP's new clients.
+/// The names of the nodes that get a VIP's new clients: all that share them (active/active), or
+/// else the holder.
 fn serving_nodes(vip: &Vip) -> impl Iterator<Item = &String> {
     let only_holder = if vip.shares.is_empty() {
         vip.holder.as_ref()

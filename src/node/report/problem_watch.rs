@@ -12,9 +12,9 @@ use chinthe_report::status::{Excerpt, Problem, ProblemKind, ProblemText, Subject
 pub(crate) struct ProblemWatch(BTreeMap<(ProblemKind, Subject), Time>);
 
 impl ProblemWatch {
-    /// Takes the problems that were `found` now, and returns those that have lasted for their
-    /// kind's delay. While the node is starting, it reports only that and missing listeners, which
-    /// keep the start from finishing.
+    /// Records the problems that were `found` now, and returns those that have lasted for the
+    /// minimum time of their kind. While the node is starting, it returns only `NodeStarting` and
+    /// missing listeners, which keep the start from finishing.
     pub(crate) fn update(&mut self, mut found: Vec<Problem>, now: Time) -> Vec<Problem> {
         let is_starting = found.contains(&Problem::NodeStarting {});
         let before = std::mem::take(&mut self.0);
@@ -34,9 +34,9 @@ impl ProblemWatch {
     }
 }
 
-/// Adds the problems that other nodes see to those of `node`. A problem that several nodes have
-/// appears once, with their names. Causes come before their consequences. `has_port` tells whether
-/// the VIP with a name serves clients at a port.
+/// Merges the problems of this `node` (`own`) with those that `others` report, into the list that
+/// the status shows. A problem that several nodes have appears once, with their names. Causes come
+/// before their consequences. `has_port` returns whether the named VIP serves clients at a port.
 pub(crate) fn merge(
     node: &str,
     own: &[Problem],

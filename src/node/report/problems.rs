@@ -1,4 +1,5 @@
-//! The search for problems in a snapshot.
+//! The search for problems, such as a dead member or a service without backends, in a snapshot of
+//! the control loop's state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -21,11 +22,12 @@ use chinthe_report::status::{
 };
 use chinthe_wire::member_id;
 
-/// After this time the status no longer says that the node is starting, even if a VIP still has no
-/// holder.
+/// The longest time after its start for which the status reports the node as starting, even if a
+/// VIP still has no holder.
 const START_TIME: Duration = Duration::from_secs(10);
 
-/// Added to the delay of a problem, for the time between the start of a node and its first status.
+/// Extra time for which a starting node waits for the problem `MemberMissing` to appear, beyond
+/// that problem's delay. It covers the time between the node's start and its first status.
 const MARGIN: Duration = Duration::from_secs(1);
 
 /// Whether the node has run long enough to judge the cluster's health. Until then the status says
@@ -236,7 +238,8 @@ impl Search<'_> {
         }
     }
 
-    /// Finds what the cluster lacks for the next failure.
+    /// Reports reduced redundancy: the VIPs that would not survive the failure of one more node,
+    /// and the nodes and backends that an operator has taken out of service.
     fn in_spares(&mut self) {
         let Self {
             snapshot, found, ..
@@ -469,7 +472,8 @@ impl Search<'_> {
         self.in_failbacks(own);
     }
 
-    /// The problem of a VIP that has no holder, or several.
+    /// The problem to report if a VIP has no holder, or has several (split brain). `None` if it has
+    /// exactly one.
     fn of_holders(&self, configured: &config::Vip) -> Option<Problem> {
         let Snapshot { core, now, .. } = self.snapshot;
         let id = configured.id;
@@ -505,7 +509,8 @@ impl Search<'_> {
         })
     }
 
-    /// Finds the members that would get the VIP back if they had not lost it repeatedly.
+    /// Reports each member whose failback of the VIP is delayed because it has lost the VIP
+    /// repeatedly.
     fn in_failbacks(&mut self, vip: &VipInstance) {
         let Snapshot { core, now, .. } = self.snapshot;
         for (id, _) in core.backed_off(vip.id(), *now) {
@@ -603,7 +608,8 @@ impl Search<'_> {
         }
     }
 
-    /// Reports each backend that passes its health checks, and accepts no client's connection.
+    /// Reports each backend that passes its health checks, but keeps refusing the connections of
+    /// clients.
     fn in_refusals(&mut self, service: &Service) {
         for backend in service.backends() {
             if backend.admin() != AdminState::Ready {
@@ -618,7 +624,9 @@ impl Search<'_> {
         }
     }
 
-    /// Reports the `addresses` of a backend that serve no client, as one problem if it has no others.
+    /// Reports the `addresses` of a backend that serve no client: one problem for each, or a single
+    /// one if they are all of the backend's addresses. With `is_silent` they accept connections but
+    /// don't reply; otherwise they refuse them.
     fn add_refusals(
         &mut self,
         service: &Service,
@@ -668,8 +676,9 @@ impl Search<'_> {
         }
     }
 
-    /// Reports a service that a VIP is meant for, and that listens at no address of a VIP or a node.
-    /// The proxy can bind any address, so a typing error would go unnoticed.
+    /// Reports a service none of whose `listen` addresses belongs to a VIP or a node, although a
+    /// VIP tracks the service or has no other use. The proxy can bind any address, so a typing
+    /// error would go unnoticed.
     fn in_listen(&mut self, service: &config::Service) {
         let config = &self.snapshot.node.config;
         let is_meant = |vip: &config::Vip| {
@@ -698,7 +707,8 @@ impl Search<'_> {
         }
     }
 
-    /// Reports a service that is near its own limit, and has not reached a limit yet.
+    /// Reports a service that uses more than 80 % of its `max_connections`, unless it is already
+    /// reported as having reached a connection limit.
     fn in_near_limit(&mut self, service: &config::Service) {
         let counted = self.counters.services.get(&service.id);
         let own_limit = service.max_connections.unwrap_or(0) as u64;
@@ -714,8 +724,9 @@ impl Search<'_> {
         }
     }
 
-    /// Whether no backend that new clients may get works. A healthy backup doesn't count before it
-    /// gets the clients.
+    /// Whether none of the backends to which the service sends new clients works. A healthy backup
+    /// backend counts only once the service uses it. `gets_clients` is whether this node gets
+    /// clients of the service; only then do refused connections count.
     ///
     /// A backend whose checks keep failing doesn't work, even if it is not down yet: that takes 8 s on
     /// a dead machine with the default options, and minutes with a long interval. One failed check is
@@ -740,8 +751,9 @@ impl Search<'_> {
         !backends.any(|backend| in_use.contains(&backend.id()) && works(backend))
     }
 
-    /// Whether a client was turned away, and no place has been free since. The next client of a quiet
-    /// service comes much later, and fails, too.
+    /// Whether the service has turned a client away, and its backends have been at their connection
+    /// limits ever since. The problem then stays reported: the next client of a quiet service may
+    /// come much later, but would fail, too.
     fn is_still_full(&self, service: &Service) -> bool {
         let Snapshot {
             core, incidents, ..
@@ -784,8 +796,9 @@ impl Search<'_> {
         }
     }
 
-    /// Reports a backend that is down. Returns true instead if its check is meant to pass on only
-    /// one node (`passes_on`), and passes on another one.
+    /// Reports the backend if it is down, and returns false. Returns true and reports nothing if
+    /// the failure is expected: the backend's check is meant to pass on only one node
+    /// (`passes_on`), and passes on another one.
     fn in_backend(
         &mut self,
         service: &Service,
@@ -819,7 +832,8 @@ impl Search<'_> {
         belongs_elsewhere
     }
 
-    /// Reports each dead server behind the name of a backend that is still up.
+    /// For a backend with a host name that is still up as a whole, reports each resolved address
+    /// that fails its health checks.
     fn in_addresses(&mut self, service: &Service, configured: &config::Backend, backend: &Backend) {
         for (address, failure) in backend.failed_addresses() {
             if backend.admin() == AdminState::Ready && !configured.check.shows_other_role(failure) {
@@ -845,8 +859,10 @@ impl Search<'_> {
         config.gets_clients(service.id, |vip| self.serves(vip))
     }
 
-    /// Whether this node serves a VIP that is meant to follow the primary of a service: one that tracks
-    /// the service, or else one at which it listens. A wildcard also covers the VIPs of the replicas.
+    /// Whether this node serves a VIP that is meant to be on the node with the service's primary,
+    /// such as a database primary. These are the VIPs that track the service, or if there are none,
+    /// the VIPs at which it listens. Tracking goes first because a wildcard in `listen` also covers
+    /// the VIPs of the replicas.
     fn needs_primary(&self, service: &config::Service) -> bool {
         let config = &self.snapshot.node.config;
         let tracked = Tracked::Service(service.id);
@@ -887,12 +903,14 @@ fn is_limit_of(service: &config::Service, problem: &Problem) -> bool {
     matches!(problem, Problem::ConnectionLimit { service: name, .. } if *name == service.name)
 }
 
-/// The threshold of the alerts for a near limit. The `limit` 0 is none.
+/// Whether `active` connections exceed 80 % of `limit`, which is also the threshold of the alerts.
+/// A `limit` of 0 means no limit.
 fn is_near_limit(active: u64, limit: u64) -> bool {
     limit > 0 && active * 5 > limit * 4
 }
 
-/// The problem of a member that runs, but gives this node no vote that counts.
+/// The problem to report if the running member `other` can't vote for this node: it is not in the
+/// list of voters, has an incompatible list, or may not vote yet after its start.
 fn of_voter(quorum: &Quorum, other: &Member) -> Option<Problem> {
     let member = other.name().to_owned();
     if !quorum.voters().contains(member_id(&member)) {

@@ -1,4 +1,5 @@
-//! When the driver publishes a snapshot, and which changes it reports in the log.
+//! Passes snapshots of the control loop's state to the other threads, and logs changes of this
+//! node's readiness and of the members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,12 @@ use chinthe_report::telemetry::{Event, Metrics};
 /// shows that the control loop hangs, and problems reach the log on their own.
 const MAX_AGE: Duration = Duration::from_secs(1);
 
-/// The latest snapshot; `None` before the first one.
+/// The channel on which other threads receive the control loop's latest snapshot. Its value is
+/// `None` before the first one.
 pub(crate) type Snapshots = watch::Receiver<Option<Arc<Snapshot>>>;
 
-/// Publishes snapshots, and reports changed members in the log.
+/// Publishes snapshots of the control loop's state for the status. It also logs when members join,
+/// die or leave, and when this node becomes ready.
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
     snapshots: watch::Sender<Option<Arc<Snapshot>>>,
@@ -26,7 +29,8 @@ pub(crate) struct StatusPublisher {
     /// for it.
     requests: Option<Vec<oneshot::Sender<()>>>,
     was_ready: bool,
-    /// The state and the incarnation that were last logged for each node of the roster.
+    /// The state and the incarnation that were last seen for each other node. A new incarnation
+    /// means that the node has restarted.
     members: BTreeMap<MemberId, (MemberState, Incarnation)>,
 }
 
@@ -43,8 +47,9 @@ impl StatusPublisher {
             .extend(members.map(|(id, member)| (id, (member.state(now), member.incarnation()))));
     }
 
-    /// Requests a snapshot at the end of this round: for an admin client, or after an event that
-    /// systemd and the other nodes should learn of soon.
+    /// Requests a new snapshot at the end of this round of the control loop: for an admin client,
+    /// or after an event that systemd and the other nodes should get soon. `answer` is notified
+    /// when the snapshot is published.
     pub(crate) fn request(&mut self, answer: Option<oneshot::Sender<()>>) {
         self.requests.get_or_insert_default().extend(answer);
     }

@@ -1,4 +1,4 @@
-//! A copy of the driver's state, and the status that other threads build from it.
+//! A copy of the control loop's state, and the status that other threads build from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,8 +33,8 @@ use chinthe_wire::{member_id, vip_id};
 /// one every 1.1 s or more often.
 const MAX_AGE: Duration = Duration::from_millis(1800);
 
-/// A copy of the driver's state, from which other threads build the status. It shares the
-/// configuration and the backends with the driver, so copying takes little time.
+/// A copy of the control loop's state, from which other threads build the status. It shares the
+/// configuration and the backends with the control loop, so copying takes little time.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     pub(crate) core: Core,
@@ -44,18 +44,20 @@ pub(crate) struct Snapshot {
     /// The metrics that belong to this snapshot's configuration. A reload creates new ones.
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) vips: BTreeMap<VipId, VipFacts>,
-    /// This node's open connections at the `local_ports` of each VIP that has some.
+    /// The number of open connections to programs on this node at each VIP's `local_ports`, for the
+    /// VIPs that have some.
     pub(crate) local_connections: BTreeMap<VipId, u64>,
     /// The problems that the guard's supervisor, the services and the `notify` commands have
     /// reported.
     pub(crate) problems: Vec<Problem>,
     pub(crate) forwarding: Option<status::Forwarding>,
-    /// Why the guard could not install the fence. `None` if it works.
+    /// Why the guard process could not install the fence, the packet filter that blocks the VIPs of
+    /// a hung node. `None` if the fence works.
     pub(crate) fence_missing: Option<String>,
     pub(crate) secret_ids: Vec<u32>,
     pub(crate) started_at: Time,
     pub(crate) is_stopping: bool,
-    /// When the copy was made.
+    /// When this snapshot was taken, on the monotonic clock.
     pub(crate) now: Time,
 }
 
@@ -66,9 +68,9 @@ pub(crate) struct VipFacts {
     pub(crate) since: Timestamp,
     /// When this node last saw the VIP get or lose a holder.
     pub(crate) holder_since: Timestamp,
-    /// The kernel has the VIP's addresses.
+    /// Whether the kernel of this node has the VIP's addresses.
     pub(crate) is_present: bool,
-    /// This node has a route to the VIP's subnet.
+    /// Whether this node has a route to the VIP's subnet.
     pub(crate) knows_subnet: bool,
     /// An address of the VIP, with its interface, that another program has added on this machine.
     pub(crate) foreign_address: Option<String>,
@@ -162,7 +164,8 @@ impl Snapshot {
         self.core.is_ready() && !self.core.waits_to_vote()
     }
 
-    /// What this node needs to be ready, each with whether it is met.
+    /// The conditions that this node must meet to be ready, such as open listeners, each with its
+    /// name and whether it is met.
     pub(super) fn conditions(&self) -> Vec<(String, bool)> {
         let core = &self.core;
         let mut conditions = vec![
@@ -186,7 +189,7 @@ impl Snapshot {
         self.core.roster().missing().map(roster::peer).collect()
     }
 
-    /// Each node that should be running, by name, and whether it is.
+    /// The name of each node that should be running, with whether it does run.
     fn nodes_up(&self) -> BTreeMap<String, bool> {
         let roster = self.core.roster();
         let mut nodes = BTreeMap::from([(self.node.identity.name.clone(), true)]);
@@ -225,7 +228,8 @@ impl Snapshot {
         drained
     }
 
-    /// The VIPs whose service would end with the failure of one more node, by name.
+    /// The VIPs that would no longer be served if one more node failed, by name. Each has the nodes
+    /// on which it depends, and the reason why no other node could take over.
     pub(super) fn missing_spares(&self) -> BTreeMap<String, MissingSpare> {
         let config = &self.node.config;
         let cluster = &config.cluster;
@@ -274,7 +278,7 @@ impl Snapshot {
         problems
     }
 
-    /// Whether an override differs from the default, and no other override replaces it.
+    /// Whether an operator's override differs from the default, and no other override replaces it.
     /// A backend's override for one service and its override for all services replace each other:
     /// only the later one has an effect.
     fn has_effect(&self, entry: &OverrideEntry) -> bool {
@@ -531,8 +535,9 @@ impl Snapshot {
         })
     }
 
-    /// Each node's verdict from its path checks of a VIP, by node name. The VIPs of a group share
-    /// the results of their leader.
+    /// Each node's result of its path checks of a VIP (test connections along the clients' path),
+    /// by node name. Nodes without a result are left out. The VIPs of a group share the results of
+    /// the group's leading VIP.
     fn path_checks(&self, vip: &config::Vip) -> BTreeMap<String, Verdict> {
         let core = &self.core;
         let identity = &self.node.identity;
@@ -702,7 +707,8 @@ impl Snapshot {
         })
     }
 
-    /// The verdicts on a backend of this node, and of the members that are present.
+    /// Whether a backend is up or down according to each node's own health checks. Includes this
+    /// node and the members that are running.
     pub(super) fn views(&self, backend: &Backend) -> Views {
         backend
             .views()
@@ -714,7 +720,8 @@ impl Snapshot {
     }
 }
 
-/// The addresses of `listen`, with consecutive ports as one entry.
+/// A service's `listen` addresses for the status, with consecutive ports of one IP address merged
+/// into a range.
 fn port_ranges(service: &config::Service) -> Vec<status::Ports> {
     let mut ranges: Vec<status::Ports> = Vec::new();
     for address in &service.listen {
@@ -736,7 +743,8 @@ fn port_ranges(service: &config::Service) -> Vec<status::Ports> {
     ranges
 }
 
-/// The addresses that the lookup of a backend's name has found.
+/// The status of each address to which a backend's host name resolves. Empty for a backend without
+/// a host name.
 fn endpoints(backend: &Backend) -> Vec<status::Endpoint> {
     if !backend.has_name() {
         return Vec::new();
@@ -770,7 +778,7 @@ pub(super) fn other_role<'a>(
         .filter(|failure| configured.check.shows_other_role(failure))
 }
 
-/// `None` if these milliseconds since the epoch are out of range.
+/// Converts milliseconds since the epoch to a timestamp. `None` if they are out of range.
 fn timestamp(milliseconds: u64) -> Option<Timestamp> {
     Timestamp::from_millisecond(milliseconds.try_into().ok()?).ok()
 }

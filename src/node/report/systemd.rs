@@ -19,12 +19,14 @@ use chinthe_report::status::{ProblemKind, Summary, text};
 /// How often the control loop signals the `systemd` thread. The status line follows a change within
 /// this time.
 const TICK: Duration = Duration::from_millis(200);
-/// The longest time between two reports to systemd. A short `WatchdogSec` shortens it.
+/// The longest time between two reports to systemd. If a quarter of `WatchdogSec` is shorter, that
+/// applies instead.
 const LONGEST_SILENCE: Duration = Duration::from_secs(2);
 
 /// The control loop's handle for the thread that reports to systemd.
 pub(crate) struct Systemd {
-    /// Each tick carries whether the node is stopping. `None` if systemd expects no reports.
+    /// The channel that wakes the `systemd` thread. Each message carries whether the node is
+    /// stopping. `None` if systemd expects no reports.
     ticks: Option<SyncSender<bool>>,
     tick_at: Time,
     was_stopping: bool,

@@ -24,8 +24,9 @@ pub(crate) struct Throttle {
 }
 
 impl Throttle {
-    /// `Some` if a line may be written now: how many of its kind were suppressed since the last
-    /// one. Each `detail` of a `topic`, such as a reason, is a kind of its own.
+    /// Decides whether a rate-limited log line may be written now. If so, returns how many lines of
+    /// its kind were suppressed since the last one; otherwise `None`. Each pair of `topic` and
+    /// `detail`, such as a reason, has its own limit.
     pub(crate) fn admit(
         &mut self,
         topic: &'static str,

@@ -1,4 +1,5 @@
-//! The faults that only the proxy's counters show.
+//! Detects the faults that only the proxy's counters show: backends that are full or don't reply,
+//! and a lack of source ports, file descriptors or memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,28 +9,33 @@ use chinthe_config::Config;
 use chinthe_core::{BackendId, Core, EndpointId, Time, VipId};
 use chinthe_proxy::{ConnectFailure, Counters, Streak};
 
-/// A backend is silent after this many connections in a row without a reply.
+/// A backend is reported as silent (it accepts connections but doesn't reply) only after at least
+/// this many connections in a row without a reply.
 const SILENT_CONNECTIONS: u64 = 10;
 /// To make a backend silent, its unanswered connections must be spread over at least this time.
 /// That excludes a single burst, such as that of a port scanner.
 const SILENT_TIME: Duration = Duration::from_secs(10);
-/// A closed connection keeps its source port for this long at most.
+/// The longest time for which a closed TCP connection keeps its source port, in the state
+/// TIME_WAIT.
 const TIME_WAIT: Duration = Duration::from_secs(66);
 
-/// What the proxy's counters have shown lately.
+/// Compares successive readings of the proxy's counters, to detect backends that are full or don't
+/// reply, and a lack of source ports, file descriptors or memory.
 #[derive(Debug, Default)]
 pub(crate) struct TrafficWatch {
-    /// When an address of each backend was last seen at its limit. Old entries are removed.
+    /// When an address of each backend was last seen at its connection limit. Old entries are
+    /// removed.
     pub(crate) full_backends: BTreeMap<BackendId, Time>,
-    /// The addresses that are full now: the total and open connections of their backends, and since
-    /// when these numbers are unchanged.
+    /// The backend addresses that are at their connection limit now. Each has its backend's numbers
+    /// of total and open connections, and the time since which these are unchanged.
     occupied: BTreeMap<EndpointId, ((u64, u64), Time)>,
     /// When the proxy last lacked file descriptors or memory.
     pub(crate) shortage_at: Option<Time>,
     shortages: u64,
-    /// The addresses of backends that have not replied to their last clients.
+    /// For each backend address, the latest connections in a row to which it has not replied.
     silences: BTreeMap<EndpointId, Silence>,
-    /// For each backend for which the proxy has ever found no source port: how often, and when last.
+    /// For each backend to which a connect has ever failed for lack of a free source port: the
+    /// number of such failures, and the time of the last one.
     port_shortages: BTreeMap<BackendId, (u64, Time)>,
     /// The VIPs whose clients this node served at the last update.
     served: BTreeSet<VipId>,
@@ -76,8 +82,9 @@ impl TrafficWatch {
         }
     }
 
-    /// Resets the count of unanswered connections where no reply could reset it any more: for
-    /// addresses that get no clients or needn't reply, and for all when a VIP has left this node.
+    /// Resets the count of unanswered connections where no later reply could reset it. That applies
+    /// to backend addresses that get no clients or needn't reply, and to all addresses when this
+    /// node has stopped serving a VIP.
     pub(crate) fn forget_unused(&mut self, core: &Core, config: &Config) {
         let served = core.vips().iter().filter(|vip| vip.gets_clients());
         let before = std::mem::replace(
@@ -107,21 +114,23 @@ impl TrafficWatch {
         }
     }
 
-    /// Whether the address is full, and no place at it has been free since `time`.
+    /// Whether a backend's address is at its connection limit, and has been without a break since
+    /// `time`.
     pub(crate) fn is_full_since(&self, endpoint: EndpointId, time: Time) -> bool {
         self.occupied
             .get(&endpoint)
             .is_some_and(|(_, since)| *since <= time)
     }
 
-    /// Whether the proxy has lately found no source port for the backend.
+    /// Whether a connect to the backend has failed for lack of a free source port within `RECENT`.
     pub(crate) fn lacks_ports(&self, backend: BackendId, now: Time) -> bool {
         self.port_shortages
             .get(&backend)
             .is_some_and(|(_, at)| now.since(*at) < RECENT)
     }
 
-    /// Whether the source ports for some backend may still be used up.
+    /// Whether the source ports for some backend may still be used up: the last shortage is so
+    /// recent that closed connections can still block ports in TIME_WAIT.
     pub(crate) fn may_lack_ports(&self, now: Time) -> bool {
         let mut shortages = self.port_shortages.values();
         shortages.any(|(_, at)| now.since(*at) < TIME_WAIT + RECENT)
@@ -139,7 +148,9 @@ impl TrafficWatch {
     }
 }
 
-/// An address's streak of unanswered connections at the last update, and the part that counts.
+/// The connections in a row that one backend address has left without a reply. `streak` is the
+/// proxy's count at the last update. `period` has those since the last reset, which decide whether
+/// the address is reported as silent.
 #[derive(Debug, Default)]
 struct Silence {
     streak: Streak,

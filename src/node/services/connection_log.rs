@@ -24,10 +24,12 @@ use chinthe_report::telemetry::syslog::Syslog;
 /// writer thread at 50,000 connections per second.
 const QUEUE: usize = 8192;
 
-/// The writer wakes up at most this often, so that a wake-up serves many records.
+/// How long the writer thread of the connection log sleeps after each batch, so that one wake-up
+/// serves many records.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// How long a stop waits for the last lines. Standard error may be blocked.
+/// How long a stopping daemon waits for the remaining lines of the connection log to be written.
+/// The wait is limited because standard error may be blocked.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
 /// The queue of the connection log, and the thread that writes it. Dropping this writes the
@@ -191,8 +193,9 @@ fn tcplog(record: &ConnectionRecord, backend: Option<&str>, now: Timestamp) -> S
     )
 }
 
-/// `HAProxy`'s two letters: who ended the connection, and whether it was still without a backend
-/// (`C`) or not (`D`).
+/// The two-letter termination state of `HAProxy`'s log for a connection. The first letter is the
+/// cause of its end. The second is the phase: for example `C` while connecting to a backend, and
+/// `D` during the data transfer.
 fn termination(record: &ConnectionRecord) -> &'static str {
     match record.end {
         CloseReason::Closed => "--",

@@ -25,21 +25,25 @@ use chinthe_proxy::{Forwarded, Pool};
 use chinthe_report::status::{self, Problem};
 use chinthe_report::telemetry::Event;
 
-/// The time between two attempts to start a forwarder.
+/// The time between two attempts to start the forwarder, the process that manages the kernel's
+/// rules for services with `forward = "kernel"`.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a forwarder that is not needed any more has to remove its rules and connections.
+/// How long a forwarder process that is no longer needed may take to remove its nftables rules and
+/// connections, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A problem is reported from this many open and closed connections between one VIP and one backend,
-/// because the kernel's search for a free SNAT port can then fail.
+/// The status reports a shortage of SNAT ports from this many open and recently closed connections
+/// between one VIP address and one backend, because the kernel's search for a free port can then
+/// fail.
 const CROWDED: u64 = 40_000;
 /// A closed connection keeps its SNAT port for this long: the default of
 /// `nf_conntrack_tcp_timeout_time_wait`.
 const TIME_WAIT: Duration = Duration::from_secs(120);
-/// The connections that close within this time are counted together.
+/// The width of the time buckets in which closed connections are counted, to estimate how many SNAT
+/// ports are still in `TIME_WAIT`.
 const CLOSED_STEP: Duration = Duration::from_secs(5);
 
-/// The connections from one frontend to one backend that have closed lately: the beginning of each
-/// step, and their number. The oldest step comes first.
+/// The recently closed connections from one service address to one backend, counted in time buckets
+/// of `CLOSED_STEP`. Each entry has a bucket's start time and its count, the oldest first.
 #[derive(Default)]
 struct Closed(VecDeque<(Time, u64)>);
 
@@ -54,7 +58,8 @@ impl Closed {
         }
     }
 
-    /// How many of the connections still have their source port.
+    /// How many of these closed connections still occupy their SNAT source port, because they
+    /// closed less than `TIME_WAIT` ago.
     fn waiting(&self, now: Time) -> u64 {
         let recent = self
             .0
@@ -64,44 +69,51 @@ impl Closed {
     }
 }
 
-/// A backend that has few source ports left at an address of a VIP.
+/// A backend for which the kernel is running out of SNAT source ports at one address of a VIP.
 pub(super) struct CrowdedBackend {
     pub(super) service: ServiceId,
     pub(super) backend: BackendId,
     pub(super) vip: IpAddr,
 }
 
-/// The forwarder process, and the state that it has reported.
+/// The daemon's handle for the forwarder, the process that manages the kernel's rules for services
+/// with `forward = "kernel"`. It has the state that the forwarder should set up, and the state that
+/// it has reported.
 #[derive(Default)]
 pub(crate) struct Forwarding {
     forwarder: Option<Forwarder>,
-    /// The socket that owns the spare nftables table, which keeps forwarding if the forwarder dies.
-    /// `None` while no service needs the rules, or if the kernel has no firewall.
+    /// The netlink socket that owns the spare nftables table, a copy of the forwarding rules that
+    /// stays in force if the forwarder process dies. `None` while no service needs the rules, or if
+    /// the kernel has no firewall.
     spare_owner: Option<SpareOwner>,
     /// A forwarder that was ordered to stop, and the deadline at which it is killed. The next
     /// forwarder starts only after it has ended.
     stopping: Option<(Forwarder, Time)>,
     pub(crate) watch: Watch,
-    /// When the next forwarder can be started.
+    /// The earliest time at which the next forwarder process may be started.
     start_at: Time,
-    /// What the forwarder has to do.
+    /// The state that the forwarder process has to set up in the kernel: the service addresses with
+    /// their backends, the VIPs that this node holds, and the peers for replication.
     desired: DesiredState,
-    /// How many of `desired.frontends` come from the current configuration. The rest are retired: a
-    /// reload has removed them, and their rules stay for a short time.
+    /// How many of the service addresses in `desired.frontends` come from the current
+    /// configuration. A reload has removed the rest, whose rules stay for a short time.
     configured: usize,
     /// The last desired state that was sent to the running forwarder.
     sent: Option<DesiredState>,
     state: ForwarderState,
-    /// The state of the bulk syncs as it was last passed to the core.
+    /// The progress of the bulk syncs of conntrack entries between this node and others, as it was
+    /// last passed to the core.
     reported: Option<Transfers>,
     /// Maps (frontend address, backend address) to the service and the backend for which such
     /// connections are counted.
     owners: BTreeMap<(SocketAddr, SocketAddr), (ServiceId, BackendId)>,
     /// How many forwarded connections have begun on this node, by service and backend.
     pub(super) begun: Forwarded,
-    /// The closed connections, by frontend address and backend address.
+    /// The recently closed forwarded connections, by service address and backend address. They
+    /// still occupy SNAT ports.
     closed: BTreeMap<(SocketAddr, SocketAddr), Closed>,
-    /// The addresses of all nodes that have been peers.
+    /// The addresses of all nodes with which this daemon has ever replicated conntrack entries. A
+    /// backend at one of them gets no forwarded clients.
     nodes: BTreeSet<IpAddr>,
     /// A cache of whether a backend's address belongs to this machine, because each lookup takes
     /// several system calls.
@@ -116,7 +128,8 @@ pub(crate) struct Forwarding {
 }
 
 impl Forwarding {
-    /// `instance` is the number of the daemon in its network namespace.
+    /// Creates the handle without starting a forwarder process. `instance` is the number that
+    /// distinguishes this daemon from others in the same network namespace.
     pub(crate) fn new(instance: u8) -> Self {
         Self {
             desired: DesiredState {
@@ -222,14 +235,14 @@ impl Forwarding {
     }
 
     /// Clears the caches that depend on this machine's addresses and routes. Call
-    /// [`set_services`](Self::set_services) afterwards.
+    /// [`recompute_desired_state`](Self::recompute_desired_state) afterwards.
     pub(crate) fn forget_local_addresses(&mut self) {
         self.is_local.clear();
         self.firewall.forget_routes();
     }
 
-    /// Stores the firewall chains that the forwarder has found, and checks the services against
-    /// them again.
+    /// Stores the host's firewall chains that drop packets, as the forwarder process has found
+    /// them, and checks again whether they block a forwarded service.
     pub(crate) fn set_firewall(
         &mut self,
         chains: Vec<DroppingChain>,
@@ -241,12 +254,14 @@ impl Forwarding {
         self.set_services(core, config, node);
     }
 
-    /// Whether a service has `forward = "kernel"`.
+    /// Whether the forwarder process is needed, because a configured service has
+    /// `forward = "kernel"`.
     fn is_needed(&self) -> bool {
         self.configured > 0
     }
 
-    /// Whether the kernel needs rules, also if only for retired frontends.
+    /// Whether the kernel needs forwarding rules: for a configured service, or for a service
+    /// address that a reload has just removed and whose rules stay for a short time.
     pub(crate) fn has_rules(&self) -> bool {
         !self.desired.frontends.is_empty()
     }
@@ -256,14 +271,14 @@ impl Forwarding {
         self.is_needed() && self.is_working().is_none()
     }
 
-    /// Removes the frontends that a reload has taken out of the configuration. Until this call
-    /// their rules stay, but have no backends for new connections.
+    /// Stops forwarding at the service addresses (frontends) that a reload has taken out of the
+    /// configuration. Until this call their rules stay, but have no backends for new connections.
     pub(crate) fn remove_retired(&mut self) {
         self.desired.frontends.truncate(self.configured);
     }
 
-    /// Records which VIPs this node holds. Returns whether that has changed, and with it the
-    /// [counts](Self::counts).
+    /// Records which VIPs this node holds. Returns whether they have changed, and with them the
+    /// [connection counts](Self::connection_counts), which cover only held VIPs.
     pub(crate) fn follow_vips(&mut self, core: &Core, config: &Config) -> bool {
         if !self.has_rules() {
             return false;
@@ -361,8 +376,8 @@ impl Forwarding {
         }
     }
 
-    /// The forwarder's next reports, if any have arrived. Also notices that the forwarder has
-    /// ended.
+    /// Returns the reports that have arrived from the forwarder process, without blocking. If the
+    /// process has ended, this logs that, so that a new one is started later.
     pub(crate) fn receive(&mut self, now: Time) -> Vec<ForwarderReport> {
         let Some(forwarder) = &mut self.forwarder else {
             return Vec::new();
@@ -418,8 +433,8 @@ impl Forwarding {
         self.state = state;
     }
 
-    /// Records the connections that were open at the previous report or have begun since, and that
-    /// are not open in `counts`.
+    /// Records how many forwarded connections have closed since the forwarder's previous report:
+    /// those that were open then or have begun since, minus those that are open in `counts`.
     fn count_closed(&mut self, counts: &[Count], now: Time) {
         let key = |count: &Count| (count.frontend, count.backend);
         let before = self.state.counts.iter();
@@ -437,7 +452,8 @@ impl Forwarding {
         }
     }
 
-    /// Passes a replication message from the peer at `from` on to this node's forwarder.
+    /// Passes a message of the conntrack replication from the node at `from` on to this node's
+    /// forwarder process.
     pub(crate) fn deliver(&self, from: IpAddr, message: Vec<u8>) {
         if let Some(forwarder) = &self.forwarder {
             // If the forwarder's socket is full, the message is lost, and the peer retransmits it.
@@ -459,8 +475,8 @@ impl Forwarding {
         (self.state != Self::initial_state()).then_some(self.state.missing.is_none())
     }
 
-    /// An input for the core with the state of the bulk syncs of conntrack entries, if that has
-    /// changed since the last call.
+    /// Returns the progress of the bulk syncs of conntrack entries between nodes as an input for
+    /// the core, if it has changed since the last call.
     pub(crate) fn take_transfers(&mut self) -> Option<Input> {
         let transfers = self.is_needed().then_some(&self.state.transfers);
         (transfers != self.reported.as_ref()).then(|| {
@@ -478,7 +494,8 @@ impl Forwarding {
             .filter(|count| self.desired.held.contains(&count.frontend.ip()))
     }
 
-    /// The forwarded connections of each service and backend.
+    /// For each service and backend, how many connections the kernel has begun to forward on this
+    /// node, and how many are open at the VIPs that this node holds.
     pub(crate) fn counts(&self) -> Forwarded {
         let mut counts = self.begun.clone();
         for count in self.own_counts() {
@@ -489,13 +506,15 @@ impl Forwarding {
         counts
     }
 
-    /// The addresses with open connections, also those of other nodes.
+    /// The service addresses at which the kernel has open forwarded connections, including the
+    /// connections that were replicated from other nodes.
     pub(crate) fn frontends_with_connections(&self) -> impl Iterator<Item = SocketAddr> {
         let open = self.state.counts.iter().filter(|count| count.open > 0);
         open.map(|count| count.frontend)
     }
 
-    /// What the status shows; `None` without a service that the kernel forwards.
+    /// The state of the kernel's forwarding for the node's status. `None` if no service has
+    /// `forward = "kernel"`.
     pub(crate) fn status(&self) -> Option<status::Forwarding> {
         self.is_needed().then(|| status::Forwarding {
             missing: self
@@ -565,7 +584,8 @@ impl Forwarding {
             .collect()
     }
 
-    /// The services whose packets to some backend no rule of the host's firewall admits.
+    /// The services with `forward = "kernel"` whose packets to at least one backend the host's
+    /// firewall drops.
     pub(super) fn blocked_services(&self) -> impl Iterator<Item = ServiceId> {
         let dropped = self
             .obstructions
@@ -574,7 +594,8 @@ impl Forwarding {
         dropped.map(|((service, _), _)| *service)
     }
 
-    /// The backends that have few source ports left at an address of a VIP.
+    /// The backends for which the kernel is running out of SNAT source ports at an address of a VIP
+    /// that this node holds.
     pub(super) fn crowded_backends(&self, now: Time) -> impl Iterator<Item = CrowdedBackend> {
         let mut users = BTreeMap::new();
         for count in &self.state.counts {
@@ -608,8 +629,8 @@ impl Forwarding {
         self.forwarder.as_ref().map(AsFd::as_fd)
     }
 
-    /// Adds a copy of the socket that owns the spare nftables table to the sockets for a new
-    /// daemon.
+    /// For an upgrade, adds a copy of one socket to the `sockets` for the new daemon: the netlink
+    /// socket that owns the spare nftables table, a backup of the forwarding rules.
     pub(crate) fn copy_sockets(&self, sockets: &mut Sockets) -> io::Result<()> {
         if let Some(SpareOwner(socket)) = &self.spare_owner {
             sockets.add_copy(Purpose::SpareOwner(Role::Forwarder), socket)?;
@@ -617,8 +638,9 @@ impl Forwarding {
         Ok(())
     }
 
-    /// In an upgrade, takes over the socket that owns the spare nftables table. That table is a copy
-    /// of the rules that survives `nft flush ruleset`, and the kernel removes it with its socket.
+    /// In an upgrade, takes over the socket that owns the spare nftables table. That table is a
+    /// copy of the forwarding rules that survives `nft flush ruleset`, and the kernel removes it
+    /// when its socket closes.
     pub(crate) fn inherit_sockets(&mut self, sockets: &mut Sockets) {
         self.spare_owner = sockets
             .take(&Purpose::SpareOwner(Role::Forwarder))
@@ -634,12 +656,12 @@ impl Forwarding {
     }
 }
 
-/// The sum of the open connections.
+/// The total number of open connections in `counts`.
 fn open<'a>(counts: impl Iterator<Item = &'a Count>) -> u64 {
     counts.map(|count| count.open).sum()
 }
 
-/// The addresses of all backends.
+/// The addresses of all backends of `service`, each with the id of its backend.
 fn endpoints(service: &core::Service) -> impl Iterator<Item = (BackendId, SocketAddr)> {
     service.backends().iter().flat_map(|backend| {
         backend
@@ -658,7 +680,8 @@ fn timeout(service: &Service) -> Option<Duration> {
         .then(|| service.timeout.client.max(service.timeout.server))
 }
 
-/// Where clients connect to a service: its addresses, or those of all VIPs.
+/// The addresses at which clients connect to `service`: the VIP addresses that its `listen` entries
+/// cover, each with the port. A wildcard entry covers all VIPs of its IP version.
 fn frontends(service: &Service, config: &Config) -> BTreeSet<SocketAddr> {
     config
         .vip_addresses()

@@ -1,4 +1,5 @@
-//! The listeners that the proxy has, compared with those of the configuration.
+//! The bookkeeping of the proxy's listening sockets: which are configured, which are open, and the
+//! retries for those that could not be opened.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ pub(crate) struct ProxyListeners {
     /// The configured listeners that could not be opened, each with the error. Another program can
     /// take a port between a crash and the next daemon.
     pub(super) failures: Failures,
-    /// The thread that tries to open the missing listeners. Opening one can wait for the launcher,
-    /// which the control loop must not do.
+    /// The thread that tries to open the missing listeners. Opening one can block on the launcher,
+    /// the privileged parent process, and the control loop must not block.
     thread: Option<JoinHandle<(Opened, Failures)>>,
     retry_at: Time,
 }
@@ -43,7 +44,7 @@ impl ProxyListeners {
             .retain(|listener, _| self.configured.contains(listener));
     }
 
-    /// The listeners that a reload doesn't have to open.
+    /// All listeners that are configured or still open. A reload doesn't have to open these.
     pub(crate) fn in_use(&self) -> BTreeSet<Listener> {
         &self.configured | &self.open
     }
@@ -60,8 +61,9 @@ impl ProxyListeners {
         !self.open.is_subset(&self.configured)
     }
 
-    /// Returns which sockets each of the proxy's `workers` has to add, and which listeners to
-    /// close. A listener that is no longer configured stays open if `keep` returns true for it.
+    /// Updates the set of open listeners to match the configuration. Returns which of the newly
+    /// `opened` sockets each of the proxy's `workers` has to add, and which listeners to close. A
+    /// listener that is no longer configured stays open if `keep` returns true for it.
     pub(crate) fn reconcile(
         &mut self,
         opened: Opened,
@@ -96,8 +98,9 @@ impl ProxyListeners {
         }
     }
 
-    /// Tries to open the missing listeners from time to time. Returns the result of an attempt that
-    /// has ended.
+    /// Tries to open the configured listeners that are not open, on another thread and at most once
+    /// per `RETRY_INTERVAL`. Returns the new sockets when such an attempt has ended, otherwise
+    /// `None`.
     pub(super) fn retry(
         &mut self,
         config: &Config,

@@ -1,5 +1,5 @@
-//! How clients reach the backends: through the proxy or through the kernel, also after a VIP has
-//! moved.
+//! The components that carry client connections to the backends: the proxy, the kernel's
+//! forwarding, and the old daemons that finish their connections after an upgrade.
 
 pub(crate) mod connection_log;
 pub(crate) mod forwarding;
@@ -31,19 +31,22 @@ use chinthe_proxy::{ConnectionCount, Plan, Proxy};
 use chinthe_report::status::Problem;
 use chinthe_report::telemetry::Event;
 
-/// How long a service keeps its listeners or its rules in the kernel after a reload has changed
-/// `forward`. Meanwhile the forwarder installs new rules, and requests that are on their way can
-/// finish.
+/// How long a service keeps its old listeners or its old rules in the kernel after a reload has
+/// switched its `forward` option between proxy and kernel. Meanwhile the forwarder process installs
+/// new rules, and requests that are on their way can finish.
 const OVERLAP: Duration = Duration::from_secs(1);
-/// Rate-limits the updates of the proxy's pools, each of which reads all backends. The next update
-/// waits this many times as long as the last one took. So thousands of health results share a few
-/// updates, and a small configuration waits only microseconds.
+/// Rate-limits the updates of the proxy's pools (each service's usable backends), because an update
+/// reads all backends. The next update waits this many times as long as the last one took. So
+/// thousands of health results share a few updates, and a small configuration waits only
+/// microseconds.
 const POOLS_PAUSE_FACTOR: u32 = 10;
 const LONGEST_POOLS_PAUSE: Duration = Duration::from_millis(100);
-/// How often the addresses with clients are read.
+/// How often the daemon records which service addresses have clients. A reload uses that history to
+/// detect that it would remove an address in use.
 const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Everything that carries the clients' connections.
+/// The control loop's handle for all components that carry client connections: the proxy with its
+/// listeners, the kernel's forwarding, and the old daemons that still run after an upgrade.
 pub(crate) struct Services {
     pub(crate) proxy: Arc<Proxy>,
     pub(crate) listeners: ProxyListeners,
@@ -53,16 +56,21 @@ pub(crate) struct Services {
     pub(crate) old_daemons: OldDaemons,
     pub(crate) clients: ClientHistory,
     clients_due: Time,
-    /// The running counts of the connections to each VIP: the proxy workers' count, and the guard's
-    /// count for local programs once it has arrived.
+    /// The unfinished counts of the open connections to each VIP: the pending count of the proxy
+    /// workers, and the number of connections to other local programs, once the guard process has
+    /// reported it.
     counts: BTreeMap<VipId, (ConnectionCount, Option<u64>)>,
     overlap_until: Option<Time>,
-    /// The core has changes that the pools don't have yet.
+    /// Whether the pools (each service's usable backends) may have changed since they were last
+    /// passed to the proxy and the forwarder.
     pub(crate) has_outdated_pools: bool,
     may_update_pools_at: Time,
-    /// The core or an old daemon has news for [`exchange_shares`](Self::exchange_shares).
+    /// Whether this node's shares of the backends' `max_connections` have changed, or an old daemon
+    /// may have reported its load, so that
+    /// [`distribute_backend_shares`](Self::distribute_backend_shares) has to run.
     pub(crate) has_outdated_shares: bool,
-    /// The core waits for [`Input::BackendLoads`].
+    /// Whether the core has asked for the number of clients at each backend, and still waits for
+    /// the reply, [`Input::BackendLoads`].
     pub(crate) owes_loads: bool,
 }
 
@@ -88,8 +96,8 @@ impl Services {
         }
     }
 
-    /// Applies the configuration of `node` to the proxy and the forwarder. `opened` has the
-    /// listeners that are new in it.
+    /// Applies the configuration of `node` to the proxy and to the kernel's forwarding. `opened`
+    /// has the sockets of the listeners that this configuration adds.
     pub(crate) fn apply(&mut self, opened: Opened, core: &Core, node: &Node, now: Time) {
         self.overlap_until = Some(now + OVERLAP);
         self.listeners.set_config(&node.config);
@@ -134,19 +142,22 @@ impl Services {
         self.may_update_pools_at = started_at + pause;
     }
 
-    /// When the pools have to be updated, if they are outdated.
+    /// When the pools (each service's usable backends) have to be passed to the proxy next. `None`
+    /// if they are up to date.
     pub(crate) fn pools_deadline(&self) -> Option<Time> {
         self.has_outdated_pools.then_some(self.may_update_pools_at)
     }
 
-    /// When the control loop has to run for the pools or for an old daemon.
+    /// When the control loop has to wake up next to update the proxy's backend pools, or to read
+    /// the first report of an old daemon after an upgrade. `None` if neither is pending.
     pub(crate) fn deadline(&self) -> Option<Time> {
         let deadlines = [self.pools_deadline(), self.old_daemons.deadline()];
         deadlines.into_iter().flatten().min()
     }
 
-    /// Passes changed shares of the backends' limits to the proxy and to old daemons. Returns their
-    /// clients, if the core has asked for them.
+    /// Divides this node's shares of the backends' `max_connections` between the proxy and the old
+    /// daemons that still run after an upgrade. Returns the number of clients at each backend as an
+    /// input, if the core has asked for it.
     pub(crate) fn exchange_shares(&mut self, core: &Core) -> Option<Input> {
         if !self.has_outdated_shares && !self.owes_loads {
             return None;
@@ -156,7 +167,9 @@ impl Services {
         std::mem::take(&mut self.owes_loads).then_some(Input::BackendLoads(loads))
     }
 
-    /// Supervises workers, listeners, old daemons and the forwarder.
+    /// Does the periodic work for the services: detects hung proxy workers, retries listeners that
+    /// could not be opened, reads the reports of old daemons, and starts, updates or stops the
+    /// forwarder process.
     pub(crate) fn update(&mut self, core: &Core, node: &Node, launcher: &Arc<Launcher>, now: Time) {
         match self.workers.update(&self.proxy.loop_counts(), now) {
             Some(true) => Event::WorkerResumed {}.emit(),
@@ -194,7 +207,9 @@ impl Services {
         }
     }
 
-    /// Records the proxy's latest clients, and the open connections that the kernel forwards.
+    /// Records in the client history which service addresses have had clients lately, through the
+    /// proxy or the kernel, and some of the proxy's client addresses. A reload uses the history to
+    /// predict whether it would cut clients off.
     pub(crate) fn update_client_history(&mut self, now: Time) {
         self.clients_due = now + HISTORY_INTERVAL;
         self.clients.remove_expired(now);
@@ -208,8 +223,8 @@ impl Services {
         }
     }
 
-    /// An input for the core for each service whose clients this node has begun or ceased to
-    /// accept.
+    /// Returns an input for the core for each service for which this node has started or stopped
+    /// accepting clients.
     pub(crate) fn listening_changes(&self, core: &Core, node: &Node) -> Vec<Input> {
         let changes = node.config.services.iter().filter_map(|configured| {
             let service = core.service(configured.id)?;
@@ -242,21 +257,25 @@ impl Services {
             .set_forwarded(self.old_daemons.add_traffic(self.forwarding.counts()));
     }
 
-    /// Begins to count the connections of clients that connected to the `addresses` of a VIP.
+    /// Starts to count the open connections whose destination is one of the `addresses` of a VIP.
+    /// `take_finished_connection_counts` returns the result.
     pub(crate) fn count_connections(&mut self, vip: VipId, addresses: &[IpAddr]) {
         self.counts
             .insert(vip, (self.proxy.count_connections(addresses), None));
     }
 
-    /// Adds the guard's count of local programs' connections to the running count for a VIP.
+    /// Stores how many connections other programs on this machine have at a VIP, as the guard
+    /// process has counted them. The number becomes part of the unfinished count of that VIP's
+    /// connections.
     pub(crate) fn record_local_connections(&mut self, vip: VipId, connections: u64) {
         self.counts
             .entry(vip)
             .and_modify(|(_, local)| *local = Some(connections));
     }
 
-    /// An input for the core for each VIP whose connection count is complete. Old daemons don't
-    /// report their connections by VIP, so all of theirs count for every VIP.
+    /// Removes the finished counts of the open connections to VIPs, and returns each as an input
+    /// for the core. Old daemons, which still run after an upgrade, don't report their connections
+    /// by VIP, so all of theirs count for every VIP.
     pub(crate) fn take_counts(&mut self) -> Vec<Input> {
         let mut inputs = Vec::new();
         self.counts.retain(|&vip, (count, local)| {
@@ -276,7 +295,9 @@ impl Services {
         self.old_daemons.abandon_connections(addresses);
     }
 
-    /// `main_source` returns the client address that has most of the connections of a full service.
+    /// The problems of the services, for the status: listeners that can't be opened, faults of the
+    /// kernel's forwarding, failed path checks and full ports. `main_source` returns the client
+    /// address that has most of the connections of a full service.
     pub(crate) fn problems(
         &self,
         core: &Core,

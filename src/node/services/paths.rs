@@ -1,5 +1,6 @@
-//! The driver's part of the path checks, which the core plans: this machine's routes, the checks
-//! for the thread "health", and the problems that follow from their results.
+//! The control loop's part of the path checks: test connections that show whether clients can reach
+//! a service through a node. The core plans them. This module supplies the facts about this host,
+//! converts checks and results for the `health` thread, and derives the problems for the status.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,47 +25,57 @@ use chinthe_report::status::{
 };
 use chinthe_wire::{any_address, path_check, spread_check};
 
-/// How often the fill level of the conntrack table is read, and the routes for path checks are
-/// looked up.
+/// How often this host's listeners, its routes and the fill level of its conntrack table are read.
+/// The core needs them to plan and to judge path checks (test connections between nodes).
 const HOST_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the results of the path checks are searched for a failure, which makes the guard list
-/// the firewall's chains.
+/// How often the daemon looks whether other nodes' test connections to this node (path checks)
+/// fail. If they do, the guard process lists the firewall chains that may drop them.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
-/// How often the guard is asked for the clients at `local_ports` while a check of this node fails.
+/// How often the guard process is asked at which `local_ports` real clients arrive, while other
+/// nodes' test connections to this node (path checks) fail.
 const WATCH_INTERVAL: Duration = Duration::from_millis(80);
-/// How often the open connections are searched for a served client while no port of a VIP answers.
+/// How often the open connections are searched for recent traffic with real clients, while no test
+/// connection (path check) to a VIP of this node gets a reply.
 const ACTIVITY_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the firewall's chains are read while a check of this node fails.
+/// How often the firewall's chains are listed while other nodes' test connections to this node
+/// (path checks) fail.
 const CHAINS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The facts about this host that may explain failed path checks: a full conntrack table, and
-/// firewall chains that drop packets.
+/// The facts about this host that may explain why test connections to its services (path checks)
+/// fail: a full conntrack table, firewall chains that drop packets, and full or missing listeners.
 #[derive(Default)]
 pub(crate) struct Paths {
-    /// The size of the kernel's conntrack table, while it is full.
+    /// The maximum size of the kernel's conntrack table if the table is full, otherwise `None`.
     full_table: Option<u64>,
     host_due: Time,
-    /// The firewall's chains that drop packets. Empty unless a check of this node fails.
+    /// The names of the firewall chains that drop packets. Empty unless other nodes' test
+    /// connections to this node (path checks) fail.
     pub(crate) dropping_chains: Vec<String>,
     search_due: Time,
     chains_due: Time,
     activity_due: Time,
-    /// The bytes that each service had sent to clients at the last of these searches.
+    /// How many bytes each UDP or kernel-forwarded service had sent to clients when
+    /// `read_client_activity` last ran. An increase shows that the service still serves clients.
     sent_bytes: BTreeMap<ServiceId, u64>,
     ports: Ports,
-    /// The ports of this node whose checks fail, such as `80/tcp`.
+    /// The ports of this node, such as `80/tcp`, to which other nodes' test connections (path
+    /// checks) fail.
     failing_ports: Excerpt<String>,
-    /// A port of `local_ports` has no listener, which explains a failed check without a firewall.
+    /// Whether no program listens at one of a VIP's `local_ports`. That explains a failed test
+    /// connection (path check), so the firewall is not suspected.
     lacks_listener: bool,
-    /// When the guard was last asked for the clients at `local_ports`; `None` if it doesn't record them.
+    /// When the guard process was last asked at which `local_ports` clients arrive. `None` while it
+    /// is not recording them.
     watched_at: Option<Time>,
-    /// The guard's reply, until the core has it.
+    /// The addresses of `local_ports` at which the guard process has seen clients. They are kept
+    /// here until they are passed to the core.
     pub(crate) served_local_ports: Vec<SocketAddr>,
 }
 
 impl Paths {
-    /// Inputs for the core's path checks: this host's routes and conntrack table once per
-    /// `HOST_INTERVAL`, and the clients that the proxy has served.
+    /// Collects the facts with which the core plans and judges path checks (test connections
+    /// between nodes): this host's listeners, routes and conntrack table once per `HOST_INTERVAL`,
+    /// and the ports at which real clients were served.
     pub(crate) fn read_host(
         &mut self,
         core: &Core,
@@ -131,7 +142,9 @@ impl Paths {
         inputs
     }
 
-    /// How long ago an open connection or a UDP session was served at each of the `silent` addresses.
+    /// For each of the `silent` addresses (VIPs of this node at which test connections get no
+    /// reply), how long ago a real client was last served there. Addresses without such a client
+    /// are left out. The result is empty if the last call was less than `ACTIVITY_INTERVAL` ago.
     fn read_activity(
         &mut self,
         silent: &BTreeSet<IpAddr>,
@@ -171,7 +184,9 @@ impl Paths {
         ages
     }
 
-    /// Whether the guard has to record the clients at `local_ports`, if an order about that is due.
+    /// Returns the order that is due for the guard process about the clients at `local_ports`:
+    /// `Some(true)` to record and report them, `Some(false)` to stop that, and `None` if no order
+    /// is due.
     pub(crate) fn take_watch_order(
         &mut self,
         core: &Core,
@@ -193,7 +208,9 @@ impl Paths {
         Some(true)
     }
 
-    /// Whether the guard has to read the firewall's chains now.
+    /// Whether the guard process has to list the firewall chains that drop packets now, because
+    /// other nodes' test connections to this node fail without another known cause. Also schedules
+    /// the next listing.
     pub(crate) fn are_chains_due(&mut self, core: &Core, config: &Config, now: Time) -> bool {
         if now < self.search_due {
             return false;
@@ -320,8 +337,8 @@ fn failing_ports(core: &Core, config: &Config) -> BTreeSet<String> {
         .collect()
 }
 
-/// Converts a path check that the core has planned into an order for the `health` thread. `None` if
-/// a reload has removed its service.
+/// Converts a path check (a test connection to a service) that the core has planned into an order
+/// for the `health` thread. `None` if a reload has removed its service.
 pub(crate) fn health_check(check: Check, config: &Config) -> Option<PathCheck> {
     let Check {
         path,
@@ -375,7 +392,8 @@ pub(crate) fn outcome(outcome: &PathOutcome) -> Outcome {
     }
 }
 
-/// For each service and local port of a VIP, by name, whether this node's path checks of it pass.
+/// Whether this node's test connections (path checks) to the VIP `id` succeed, by the name of the
+/// checked service or local port.
 pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     let mut results = BTreeMap::new();
     for (path, outcome) in core
@@ -393,7 +411,8 @@ pub(crate) fn results(core: &Core, id: VipId) -> BTreeMap<String, bool> {
     results
 }
 
-/// The name by which a problem refers to the service or the local program behind a path.
+/// The name of the service that a path check connects to or, if another local program serves the
+/// port, a name for that port. `None` if the service no longer exists.
 fn checked_name(path: &Path, core: &Core) -> Option<String> {
     match path.service {
         Some(id) => Some(core.service(id)?.name().into()),
@@ -446,8 +465,10 @@ fn fault(checked: &Path, outcome: Outcome, core: &Core) -> Option<PathFault> {
     })
 }
 
-/// Finds a source address for the path checks of each VIP address that this node has itself, as a
-/// member of the VIP's ring. Also finds the addresses without a default route.
+/// Looks up routes for the VIPs whose addresses this node has configured locally because it shares
+/// their connections with other nodes (the VIP's ring). Returns a source address for the test
+/// connections to each such address, and the addresses that lack the default route that
+/// `active = "all"` needs.
 fn try_routes(core: &Core, config: &Config) -> Host {
     let has_ring = |vip: &&config::Vip| {
         vip.active == Active::All
@@ -507,7 +528,9 @@ fn try_routes(core: &Core, config: &Config) -> Host {
     }
 }
 
-/// This node's own address near the first VIP that has another IP version than `node_address`.
+/// This node's own address in the other IP version than `node_address`: the source address that the
+/// kernel chooses for the neighbours of the first VIP of that version. `None` if there is no such
+/// VIP or no usable address.
 fn other_address(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
     let vips = config.vip_addresses();
     let is_vip = |ip: &IpAddr| vips.contains(ip);
@@ -521,12 +544,12 @@ fn other_address(config: &Config, node_address: IpAddr) -> Option<IpAddr> {
     (!is_vip(&own) && !is_link_local).then_some(own)
 }
 
-/// Whether a client is on another machine.
+/// Whether the address `client` belongs to another machine than this one.
 fn is_remote(client: IpAddr) -> bool {
     source_for(client) != Some(client)
 }
 
-/// The address that the kernel chooses for packets to `target`. `None` without a route.
+/// The source address that the kernel chooses for packets to `target`. `None` without a route.
 fn source_for(target: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any_address(target), 0)).ok()?;
     socket.connect((target, spread_check::PORT)).ok()?;

@@ -1,4 +1,5 @@
-//! The state of this node's own ports: which are full, and where local programs listen.
+//! The state of the ports at which this node serves clients: which are overloaded, and at which
+//! addresses other programs on this machine listen.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,31 +11,39 @@ use chinthe_privileged::probes::TcpListenerState;
 use chinthe_proxy::{ConnectionLimit, ServiceLoad, Source};
 use chinthe_report::status::{Problem, local_port_name};
 
-/// A port counts as full for this long after it was seen so. A program that accepts slowly frees a
-/// place now and then, and a path check needs 1.8 s to fail.
+/// How long a port still counts as full after its accept queue or connection limit was last seen
+/// exhausted. A program that accepts slowly frees a place now and then, and another node's check of
+/// the port needs 1.8 s to fail.
 const FULL_TIME: Duration = Duration::from_millis(2500);
 
-/// The measurements from which the states follow.
+/// One measurement of this host's TCP listeners and of the services' load, from which the state of
+/// each port is derived.
 pub(super) struct Sample {
-    /// Empty if the kernel can't list them.
+    /// The listening TCP sockets of all programs on this host. Empty if the kernel can't list them.
     pub(super) listeners: Vec<TcpListenerState>,
-    /// The result of `Proxy::loads`.
+    /// The connection counts of each service, and whether its clients wait, from `Proxy::loads`.
     pub(super) loads: BTreeMap<ServiceId, ServiceLoad>,
-    /// The forwarded services that have a backend with few source ports.
+    /// The services with `forward = "kernel"` that are running out of SNAT source ports for one of
+    /// their backends.
     pub(super) crowded: BTreeSet<ServiceId>,
-    /// The forwarded services that the host's firewall keeps from a backend.
+    /// The services with `forward = "kernel"` whose packets to some backend the host's firewall
+    /// drops.
     pub(super) blocked: BTreeSet<ServiceId>,
 }
 
 #[derive(Default)]
 pub(super) struct Ports {
-    /// When each port was last full.
+    /// When each listening address was last seen full: its accept queue had no room, or its service
+    /// was running out of SNAT ports.
     full_at: BTreeMap<SocketAddr, Time>,
-    /// When new clients of each service last had to wait, at a limit or at a full port.
+    /// When new clients of each service last had to wait, because of a connection limit or a full
+    /// port.
     waited_at: BTreeMap<ServiceId, Time>,
-    /// When the accept queue of a service or of a local port was last full, by its name.
+    /// When an accept queue was last full, by the name of the service or of the port in
+    /// `local_ports`.
     overflowed_at: BTreeMap<String, Time>,
-    /// The services whose clients wait at a limit, and that have accepted none since the last sample.
+    /// The names of the services whose clients wait at a connection limit, and that have accepted
+    /// no client between the last two measurements.
     stalled: BTreeSet<String>,
     /// The services that are at a connection limit, with their names.
     limits: BTreeMap<ServiceId, (String, ConnectionLimit)>,
@@ -42,7 +51,9 @@ pub(super) struct Ports {
 }
 
 impl Ports {
-    /// Takes a sample, and returns the states that this node advertises.
+    /// Evaluates a new measurement of this host's listeners. Returns the ports in a special state
+    /// (such as full, blocked or without a listener), which this node advertises to the other
+    /// nodes.
     pub(super) fn update(&mut self, sample: Sample, config: &Config, now: Time) -> Listeners {
         self.waited_at.retain(|_, at| now.since(*at) < FULL_TIME);
         self.full_at.retain(|_, at| now.since(*at) < FULL_TIME);
@@ -69,7 +80,8 @@ impl Ports {
         Listeners(states)
     }
 
-    /// The VIPs with a port at which new clients have to wait.
+    /// The VIPs at which new clients have to wait, because one of their services or local ports has
+    /// a full accept queue or has reached a limit.
     pub(super) fn full_vips(&self, listeners: &Listeners, config: &Config) -> BTreeSet<VipId> {
         let full = config.vips.iter().filter(|vip| {
             vip.services
@@ -81,8 +93,10 @@ impl Ports {
         full.map(|vip| vip.id).collect()
     }
 
-    /// The states of the local programs' ports, except that full ones are only recorded. The entry of
-    /// the unspecified address stands for as many VIPs as possible, and for the node's own address.
+    /// Finds the ports of other programs on this machine that have no listener at a VIP, or one
+    /// only at a VIP, and returns these states. Ports with a full accept queue are recorded in
+    /// `self` instead. An entry for the unspecified address stands for the node's own address and
+    /// for all VIPs without an entry of their own.
     fn sample_programs(
         &mut self,
         listeners: &[TcpListenerState],
@@ -172,8 +186,9 @@ impl Ports {
         }
     }
 
-    /// The services that are at a connection limit, and the services and local ports whose new clients
-    /// get no reply, because they are full. `main_source` has most of the connections of a service.
+    /// The problems for the status: services at a connection limit, and services and local ports
+    /// that are so full that new clients get no reply. `main_source` returns the client address
+    /// that has most of a service's connections.
     pub(super) fn problems(
         &self,
         main_source: impl Fn(ServiceId) -> Option<Source>,
@@ -196,7 +211,8 @@ impl Ports {
     }
 }
 
-/// Each of `local_ports` at each address of a VIP.
+/// All combinations of a VIP's IP addresses with its `local_ports`, the ports at which other
+/// programs on the node serve clients.
 fn local_addresses(vip: &Vip) -> impl Iterator<Item = SocketAddr> {
     vip.ips().flat_map(|ip| {
         vip.local_ports

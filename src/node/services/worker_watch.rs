@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// Watches the loop counters of the proxy workers, to find a worker that hangs.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerWatch {
-    /// The last count of each worker, and when it was first seen.
+    /// The latest value of each worker's loop counter, and when that value was first seen.
     counts: Vec<(u64, Time)>,
     is_hung: bool,
 }
@@ -33,13 +33,13 @@ impl WorkerWatch {
         (std::mem::replace(&mut self.is_hung, is_hung) != is_hung).then_some(!is_hung)
     }
 
-    /// Whether all workers run, according to the last comparison.
+    /// Whether no proxy worker was hung when their loop counters were last compared.
     pub(crate) fn are_running(&self) -> bool {
         !self.is_hung
     }
 
-    /// Gives all workers the full time again: the driver was late, and so the workers may have been
-    /// late, too.
+    /// Restarts the hang timeout of all proxy workers. The control loop calls this after it was
+    /// paused itself, because the workers may have been paused, too.
     pub(crate) fn extend_time(&mut self, now: Time) {
         for (_, since) in &mut self.counts {
             *since = now;

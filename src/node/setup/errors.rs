@@ -1,4 +1,4 @@
-//! Why a node can't start, or can't apply a configuration.
+//! The errors of a node that can't start, or can't apply a configuration.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Nodes for the unit tests of `node`.
+//! Example nodes for the unit tests of this crate.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub(crate) fn node() -> (Config, Identity, Core) {
     started(&config::example())
 }
 
-/// The node `ha1`, right after its start.
+/// The node `ha1` with the TOML text `config` as its configuration, right after its start.
 pub(crate) fn started(config: &str) -> (Config, Identity, Core) {
     let (config, _) = config::parse(config, "example").expect("the configuration is valid");
     let identity = Identity {

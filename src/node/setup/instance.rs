@@ -1,4 +1,4 @@
-//! The number of a daemon in its network namespace.
+//! The instance number, which distinguishes the daemons in one network namespace.
 //!
 //! Several daemons can run in one network namespace, each with its own addresses and ports. The
 //! number tells apart what they change in the kernel.
@@ -46,12 +46,14 @@ impl Instance {
         })
     }
 
-    /// The socket that reserves the number. An upgrade passes it on.
+    /// The abstract Unix socket whose name reserves this instance number. An upgrade passes it to
+    /// the new daemon. `None` if no number could be reserved.
     pub(crate) fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.socket.as_ref().map(AsFd::as_fd)
     }
 
-    /// The instance number, from 1 to 255.
+    /// The number that distinguishes this daemon from others in the same network namespace, from 1
+    /// to 255.
     pub(crate) fn number(&self) -> u8 {
         self.number
     }

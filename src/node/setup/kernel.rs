@@ -1,20 +1,23 @@
-//! The kernel's features that a node can do without, and what each lack costs. The log of the start
-//! and `chinthe doctor` both use this list.
+//! The optional kernel features that a node uses, and the consequence if one is missing. The
+//! daemon's log at the start and `chinthe doctor` both use this list.
 
 use std::io;
 
 use chinthe_config::Config;
 use chinthe_privileged::probes;
 
-/// A feature that some kernels lack.
+/// An optional kernel feature that the daemon uses, with a probe for it and the consequence if it
+/// is missing.
 #[derive(Debug)]
 pub struct KernelFeature {
     /// The feature's name, worded to follow "the kernel has" and "the kernel lacks" in a message.
     pub name: &'static str,
-    /// Whether the kernel has the feature. Fails without `CAP_NET_ADMIN`.
+    /// The function that tests whether the running kernel has the feature. It fails without
+    /// `CAP_NET_ADMIN`.
     pub probe: fn() -> io::Result<bool>,
     cost: &'static str,
-    /// The kernel version or modules that the feature needs, for the hint.
+    /// The kernel version or the modules that provide the feature, as text for the hint to the
+    /// operator.
     needs: &'static str,
 }
 
@@ -42,7 +45,9 @@ const FEATURES: &[KernelFeature] = &[
 ];
 
 impl KernelFeature {
-    /// The features that a node with this configuration uses, unless it is a witness.
+    /// The optional kernel features that a node with this configuration uses: all of them if it has
+    /// VIPs, otherwise none. A witness (a node that only votes) uses none, which the caller has to
+    /// check.
     pub fn used_by(config: &Config) -> impl Iterator<Item = &'static Self> {
         let needed = if config.vips.is_empty() {
             &[]
@@ -52,7 +57,7 @@ impl KernelFeature {
         needed.iter()
     }
 
-    /// The message for a kernel without the feature.
+    /// The warning for a kernel without this feature: its name, and the consequence of its absence.
     pub fn lack(&self) -> String {
         format!("the kernel lacks {}: {}", self.name, self.cost)
     }
@@ -63,8 +68,9 @@ impl KernelFeature {
     }
 }
 
-/// Logs each feature that the kernel lacks. A daemon without `CAP_NET_ADMIN` logs nothing here: its
-/// guard can't start.
+/// Logs a warning for each optional kernel feature that `config` uses and the kernel lacks. Without
+/// `CAP_NET_ADMIN` the probes fail and nothing is logged; the guard process can't start then
+/// anyway.
 pub(crate) fn log_missing_features(config: &Config) {
     for feature in
         KernelFeature::used_by(config).filter(|feature| matches!((feature.probe)(), Ok(false)))

@@ -1,5 +1,5 @@
 //! The proxy's listeners: which ones a configuration has, and how they are opened. Opening one can
-//! wait for the launcher, which binds privileged ports.
+//! block on the launcher, the parent process that binds privileged ports.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,10 +22,10 @@ pub(crate) struct Listener {
     pub(crate) address: SocketAddr,
 }
 
-/// The sockets of each listener, usually one for each worker.
+/// The open sockets of each listener, usually one socket for each proxy worker.
 pub(crate) type Opened = BTreeMap<Listener, Vec<Socket>>;
 
-/// Why listeners could not be opened.
+/// The listeners that could not be opened, each with its error.
 pub(crate) type Failures = BTreeMap<Listener, Failure>;
 
 impl Listener {
@@ -33,7 +33,8 @@ impl Listener {
         (self.transport, self.address)
     }
 
-    /// Fails if another process listens on this port. The node's `own` ports count as free.
+    /// Fails if another process listens on this listener's port. The ports in `own`, which this
+    /// node has open itself, count as free.
     pub(crate) fn check_is_free(self, own: &Ports) -> Result<(), Failure> {
         let state = try_port(self.transport, self.address, own);
         state.map(drop).map_err(|error| self.error(&error))

@@ -1,4 +1,5 @@
-//! From the files to a valid configuration and its listeners. Start, reload and upgrade share this.
+//! The steps from the configuration files to a validated configuration and its open listeners.
+//! Start, reload and upgrade share them.
 
 pub(crate) mod errors;
 #[cfg(test)]
@@ -21,10 +22,12 @@ use chinthe_core::{Core, VipId};
 /// This node and its running configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
-    /// The running configuration. On a witness, the services and checks are removed from it.
+    /// The running configuration. On a witness, a node that only votes, the services and checks are
+    /// removed from it.
     pub(crate) config: Arc<Config>,
     pub(crate) identity: Identity,
-    /// The digest of the whole configuration in 16 hexadecimal digits, which nodes compare.
+    /// The hash of the whole configuration in 16 hexadecimal digits. Nodes compare it to detect
+    /// that their configurations differ.
     pub(crate) digest: String,
 }
 

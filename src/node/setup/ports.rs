@@ -8,30 +8,31 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::tcp_listeners;
 
-/// The addresses to which sockets of this node are bound.
+/// A set of socket addresses, each with TCP or UDP, at which this node listens or has to listen.
 pub(crate) type Ports = BTreeSet<(Transport, SocketAddr)>;
 
 /// What a node uses a port for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortUse<'a> {
-    /// The messages of the other nodes.
+    /// The port receives the messages of the other nodes of the cluster.
     Peers,
-    /// `admin.listen`
+    /// The port is that of the admin server's option `admin.listen`.
     Admin,
-    /// `admin.node_port`
+    /// The port is that of `admin.node_port`, the admin server's listener at the node's own
+    /// address.
     NodePort,
-    /// The clients of the service with this name.
+    /// The port accepts the clients of the service with this name.
     Service(&'a str),
 }
 
-/// The state of a port that no other program has.
+/// The result of testing a port that the node needs, if no other program occupies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortState {
-    /// No socket has the port.
+    /// No socket is bound to the port.
     Free,
-    /// The running daemon has the port.
+    /// The running daemon of this node is already bound to the port.
     Own,
-    /// This process may not bind the port, and sees no socket on it.
+    /// This process lacks the permission to bind the port, but the kernel lists no socket on it.
     Privileged,
 }
 
@@ -39,14 +40,15 @@ pub enum PortState {
 pub struct TriedPort<'a> {
     /// What the node needs the port for.
     pub purpose: PortUse<'a>,
-    /// The address to bind.
+    /// The IP address and port at which the node has to listen.
     pub address: SocketAddr,
     /// The port's state, or the error of the bind.
     pub state: io::Result<PortState>,
 }
 
-/// Tries the ports of the services and of the admin server on the node with the address `node`. The
-/// running daemon has `own_services` and `own_admin`.
+/// Tests whether the ports that `config` needs for its services and its admin server are free.
+/// `node` is this node's IP address. `own_services` and `own_admin` are the ports of the running
+/// daemon, which count as available.
 pub(crate) fn try_configured<'a>(
     config: &'a Config,
     node: IpAddr,
@@ -73,7 +75,8 @@ pub(crate) fn try_configured<'a>(
     ports
 }
 
-/// The TCP addresses of the admin server on the node with the address `node`.
+/// The TCP addresses at which the admin server has to listen, each with the option that sets it.
+/// `node` is this node's IP address.
 pub(crate) fn admin_ports(
     config: &Config,
     node: IpAddr,
@@ -84,7 +87,8 @@ pub(crate) fn admin_ports(
     listen.into_iter().chain(node_port)
 }
 
-/// Finds out whether the admin server could listen at `address`. It listens at `own` now.
+/// Tests whether the admin server could listen at `address`. `own` has the addresses at which the
+/// running admin server listens, which count as available.
 fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortState> {
     // Unlike that of a service, this listener at `[::]` also has the IPv4 port.
     let is_own = |own: &SocketAddr| {
@@ -101,8 +105,9 @@ fn try_admin_port(address: SocketAddr, own: &[SocketAddr]) -> io::Result<PortSta
     )
 }
 
-/// Fails if another process has this port. Opening the real listener would not show that, because
-/// daemons of the same user can share a port with `SO_REUSEPORT`.
+/// Tests whether `address` is free or among this node's `own` ports, and fails if another process
+/// has it. Opening the real listener would not show that, because daemons of the same user can
+/// share a port with `SO_REUSEPORT`.
 pub(crate) fn try_port(
     transport: Transport,
     address: SocketAddr,
@@ -127,7 +132,9 @@ pub(crate) fn try_port(
     }
 }
 
-/// Without the permission for a port below 1024, the kernel's list of sockets decides.
+/// Converts the result `bound` of a test bind to `address` into the port's state. If the bind
+/// lacked the permission, as for a port below 1024, the kernel's list of sockets shows whether the
+/// port is in use.
 fn interpret_bind(
     bound: io::Result<()>,
     transport: Transport,
@@ -147,7 +154,8 @@ pub(crate) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
     a.port() == b.port() && a.is_ipv4() == b.is_ipv4() && (has_wildcard || a.ip() == b.ip())
 }
 
-/// The listeners of all programs that overlap with `address`.
+/// The addresses of all listening sockets on this host, of any program, that would compete for
+/// clients with a listener at `address`.
 fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
     let mut sockets: Vec<_> = match transport {
         Transport::Tcp => tcp_listeners()
@@ -170,7 +178,8 @@ fn sockets_at(transport: Transport, address: SocketAddr) -> Vec<SocketAddr> {
     sockets
 }
 
-/// Reads a line of `/proc/net/udp`. An address consists of 32-bit words in the host's byte order.
+/// Parses the local address and port from a line of `/proc/net/udp` or `/proc/net/udp6`. The
+/// address consists of hexadecimal 32-bit words in the host's byte order.
 fn parse_local_address(line: &str) -> Option<SocketAddr> {
     let (digits, port) = line.split_whitespace().nth(1)?.split_once(':')?;
     let mut octets = Vec::new();

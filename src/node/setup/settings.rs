@@ -1,4 +1,5 @@
-//! The part of the configuration that the core needs.
+//! The conversion of the configuration into the settings of the core, the state machine that makes
+//! the node's decisions.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,12 +10,15 @@ use chinthe_config::{self as config, Config, Endpoint, Forward, Identity, Transp
 use chinthe_core::{self as core, PathCheckSettings, Settings, Voters};
 use chinthe_wire::member_id;
 
-/// How long a starting node waits for the health views and overrides of its peers.
+/// How long a starting node waits for gossip to deliver the other nodes' health check results and
+/// operator overrides.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
-/// In clusters with more other nodes than this, backups advertise less often.
+/// In a cluster with more other nodes than this, backup nodes send their periodic advertisements
+/// less often.
 const SMALL_CLUSTER_PEERS: usize = 6;
 
-/// The part of the configuration that the core needs.
+/// Extracts from the configuration the settings for the core, the state machine that makes the
+/// decisions of the node `identity`. `digest` is the hash of the configuration.
 pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) -> Settings {
     let seed_names = config
         .cluster
@@ -81,7 +85,8 @@ pub fn core_settings(config: &Config, identity: &Identity, digest: &[u8; 32]) ->
     }
 }
 
-/// The nodes that vote; `None` without a majority.
+/// The nodes that vote on which node holds a VIP: all of `cluster.nodes`. `None` unless the
+/// configuration has `quorum = "majority"`.
 pub(super) fn voters(config: &Config) -> Option<Voters> {
     let ids = config.cluster.nodes.keys().map(|name| member_id(name));
     config.cluster.needs_majority.then(|| ids.collect())

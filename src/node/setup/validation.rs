@@ -1,5 +1,6 @@
-//! The checks of the configuration and of the files that it names. They are the first part of the
-//! trial, and all of it for a start, an upgrade and the restart after a crash.
+//! The validation of the configuration, and of the files that it names, against this host. A start,
+//! an upgrade and the restart after a crash run only these checks. For a reload they are the first
+//! part of the configuration's trial.
 //!
 //! They change nothing. What can only be found out by doing it follows later, for example whether a
 //! listener can be opened.
@@ -38,7 +39,7 @@ pub(crate) struct Valid {
     pub(crate) secrets: Vec<Secret>,
     pub(crate) token: Option<Token>,
     pub(crate) certificate: Option<Certificate>,
-    /// The interface of each VIP on this node.
+    /// The name of each VIP's network interface on this node, in the order of the configuration.
     pub(crate) interfaces: Vec<String>,
 }
 
@@ -62,11 +63,13 @@ pub(crate) struct Running {
     /// The interfaces of the running VIPs. A reload accepts them even if they are missing at the
     /// moment.
     interfaces: BTreeSet<String>,
-    /// The ports of the services. A new daemon takes them from the sockets that it inherits.
+    /// The ports at which the running node's services listen. In an upgrade, the new daemon derives
+    /// them from the sockets that it inherits.
     pub(crate) ports: Ports,
     pub(crate) admin_ports: Vec<SocketAddr>,
     lacks_forwarding: bool,
-    /// `None` without a majority.
+    /// The nodes that vote in the running node's quorum. `None` unless it has
+    /// `quorum = "majority"`.
     pub(crate) voters: Option<RunningVoters>,
 }
 
@@ -84,8 +87,8 @@ impl Running {
         }
     }
 
-    /// Whether a socket for `listener` would take datagrams from the running proxy as soon as it is
-    /// bound.
+    /// Whether a new UDP socket for `listener` would take datagrams away from a socket of the
+    /// running proxy as soon as it is bound, because their addresses overlap.
     pub(crate) fn loses_datagrams_to(&self, listener: Listener) -> bool {
         let competes = |(transport, address): &(Transport, SocketAddr)| {
             *transport == Transport::Udp && overlap(*address, listener.address)
@@ -93,7 +96,8 @@ impl Running {
         listener.transport == Transport::Udp && self.ports.iter().any(competes)
     }
 
-    /// Checks that the node may continue with the voters of `config`.
+    /// Checks that the running node can safely switch to the list of voting nodes in `config`.
+    /// Always passes if the node runs without `quorum = "majority"`.
     pub(crate) fn check_voters(&self, config: &Config) -> Result<(), Failure> {
         self.voters
             .as_ref()
@@ -109,7 +113,8 @@ impl Valid {
     }
 }
 
-/// Checks `files` against this host. `find_node` returns the node's name and address.
+/// Parses the configuration `files`, and checks them against this host. `find_node` returns this
+/// node's name and address for the parsed configuration.
 pub(crate) fn validate(
     files: &Files,
     find_node: impl FnOnce(&Config) -> Result<Identity, Failure>,
@@ -142,13 +147,14 @@ pub(crate) fn validate(
     })
 }
 
-/// What the node needs from its host.
+/// The values that the validation of a configuration has read from this host: the admin server's
+/// token and certificate, and the VIPs' interfaces.
 pub(crate) struct FromHost {
     /// The admin server's token.
     token: Option<Token>,
     /// The admin server's certificate.
     certificate: Option<Certificate>,
-    /// The interface of each VIP.
+    /// The name of each VIP's network interface on this node, in the order of the configuration.
     interfaces: Vec<String>,
 }
 
@@ -209,8 +215,8 @@ fn check_ports(config: &Config, identity: &Identity, running: &Running) -> Resul
     Ok(())
 }
 
-/// Checks the options that only a process with the privileges of a start can try. Returns the
-/// daemon's user.
+/// Checks the options `congestion_control` and `user`, which only a starting daemon can test,
+/// before it gives up its privileges. Returns the user that the daemon will run as.
 pub(crate) fn check_start_options(config: &Config) -> Result<User, Failure> {
     if let Some(name) = &config.proxy.congestion_control {
         chinthe_proxy::check_congestion_control(name)
@@ -247,8 +253,8 @@ fn user_error(config: &Config, error: &io::Error) -> Failure {
     )
 }
 
-/// Removes the services and checks from the configuration of a witness, which only votes on the
-/// VIPs.
+/// Removes the services and checks from the configuration of a witness: a node that only votes on
+/// which node holds a VIP, and never holds one itself.
 fn reduce_to_witness(config: &mut Config) {
     // The witness passes the overrides of these backends on, and must not end them.
     for service in config.services.drain(..) {

@@ -1,4 +1,5 @@
-//! The check that a running node may continue with another list of voters, and its messages.
+//! The check that a reload changes the voters safely, and its error messages. The voters are the
+//! nodes in `cluster.nodes`, whose majority decides with `quorum = "majority"`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,18 +11,21 @@ use chinthe_core::{ChangeError, Core, KnownLists, MemberId, Shortage, Time};
 use chinthe_report::status::list;
 use chinthe_wire::member_id;
 
-/// The list of voters that a node with `quorum = "majority"` is running with.
+/// The voting nodes (`cluster.nodes`) with which a node with `quorum = "majority"` is running, and
+/// the facts that decide whether a reload may change them.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RunningVoters {
     names: BTreeSet<String>,
     lists: KnownLists,
-    /// For each VIP that only one node can serve: that node.
+    /// The VIPs that no other node than their present holder could serve: each VIP's name, and that
+    /// node.
     only_nodes: BTreeMap<String, MemberId>,
 }
 
 impl RunningVoters {
-    /// The voters of the running node. `None` unless it has `quorum = "majority"`.
+    /// Collects the voting nodes of the running configuration and their present state. `None`
+    /// unless the node has `quorum = "majority"`.
     pub(crate) fn of(config: &Config, core: &Core, now: Time) -> Option<Self> {
         let lists = core.quorum()?.known_lists(core.members(), now);
         let spares = core.order(now);
@@ -39,7 +43,9 @@ impl RunningVoters {
         })
     }
 
-    /// Checks that the node may continue with the voters of `config`.
+    /// Checks that the running node can safely switch to the voting nodes in `config`. Fails if the
+    /// change removes the only node that can serve a VIP, changes more than one voter, or would
+    /// endanger the majority.
     pub(super) fn check_change(&self, config: &Config) -> Result<(), Failure> {
         let Some(new) = voters(config) else {
             return Ok(());
@@ -93,8 +99,8 @@ format!("no majority of the new `cluster.nodes` would vote; silent or starting: 
 })
     }
 
-    /// The error for a change of the voters by more than one node, with the single steps as a hint.
-    /// In this order the cluster tolerates the most failures in between.
+    /// The error for a reload that changes more than one voting node at once. Its hint lists the
+    /// single steps, in the order in which the cluster tolerates the most failures in between.
     fn too_large(&self, config: &Config) -> Failure {
         let new: BTreeSet<String> = config.cluster.nodes.keys().cloned().collect();
         let removals = |is_running: bool| {

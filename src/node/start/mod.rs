@@ -45,7 +45,8 @@ use chinthe_proxy::{Plan, Proxy, count_workers};
 use chinthe_report::admin;
 use chinthe_report::telemetry::{self, Event, Metrics, log};
 
-/// How long open client connections may last after the node has handed over its VIPs.
+/// How long a stopping node waits for its open client connections to end, after it has handed over
+/// its VIPs.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_POLL: Duration = Duration::from_millis(20);
 
@@ -234,8 +235,9 @@ fn drain(proxy: &Proxy, mut old_daemons: OldDaemons) {
     }
 }
 
-/// Starts all threads except the driver's. `restored` are the files with which the daemon starts
-/// after a crash.
+/// Starts all threads of the daemon except that of the control loop, and builds the `Driver` that
+/// will run the loop. After a crash, `restored` is the digest of the last working configuration
+/// files, with which the daemon has restarted.
 fn assemble(
     prepared: Prepared,
     options: &RunOptions,

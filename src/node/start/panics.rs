@@ -1,11 +1,13 @@
-//! What a panic does to the daemon.
+//! The daemon's panic hook, which aborts the process.
 
 use std::{panic, process, thread};
 
-/// Makes a panic a crash: the guard removes the VIPs, and the launcher starts another daemon.
-/// Otherwise tokio would end only the task, and the node would keep its VIPs with frozen verdicts.
+/// Installs a panic hook that aborts the process. The guard process then removes the VIPs, and the
+/// launcher starts another daemon. Otherwise tokio would end only the task, and the node would keep
+/// its VIPs with health check results that no longer change.
 ///
-/// Gossip is the exception, because a peer can make chitchat panic. Its thread restarts chitchat.
+/// The gossip thread is the exception, because a peer can make the gossip library chitchat panic.
+/// That thread restarts chitchat.
 pub(super) fn abort_on_panic() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {

@@ -31,8 +31,8 @@ use chinthe_report::telemetry::Tracing;
 use chinthe_wire::random;
 use chinthe_wire::seal::Keyring;
 
-/// The result of the steps of the start that can fail: the node's configuration, its open sockets
-/// and its guard.
+/// What the fallible steps of the daemon's start have produced: the node's configuration, its open
+/// sockets, and the handle for its guard process.
 pub(super) struct Prepared {
     pub(super) node: Node,
     pub(super) digest: [u8; 32],
@@ -40,7 +40,8 @@ pub(super) struct Prepared {
     pub(super) peers: Peers,
     pub(super) guard: GuardSupervisor,
     pub(super) opened: Opened,
-    /// The listeners that could not be opened after a crash.
+    /// The listeners that could not be opened, each with its error. Only a restart after a crash
+    /// continues with such failures.
     pub(super) failures: Failures,
     pub(super) admin: (AdminListeners, admin::Listeners),
     pub(super) token: Option<admin::Token>,
@@ -48,8 +49,9 @@ pub(super) struct Prepared {
     pub(super) tracing: Option<Tracing>,
 }
 
-/// Reads and validates the files with which this daemon starts. The returned flag is true after a
-/// crash: the files are then those that the crashed daemon ran with, not those on disk.
+/// Reads and validates the configuration files with which this daemon starts. The returned flag is
+/// true after a crash: the files are then those that the crashed daemon ran with, not those on
+/// disk.
 pub(super) fn read(
     options: &RunOptions,
     launcher: &Launcher,
@@ -105,8 +107,9 @@ fn identify(
     }
 }
 
-/// Opens the sockets that the node needs, and starts the guard. During an upgrade no guard is
-/// started yet, and nothing changes for clients.
+/// Opens the sockets that the node needs, and starts the guard, the privileged process that adds
+/// and removes the VIPs. During an upgrade no guard is started yet, and nothing changes for
+/// clients.
 pub(super) fn prepare(
     valid: Valid,
     launcher: &Arc<Launcher>,

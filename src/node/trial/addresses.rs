@@ -1,5 +1,6 @@
-//! Whether a machine outside the cluster has an address that a file adds to a VIP. `doctor` probes
-//! the addresses of all VIPs in the same way.
+//! Address conflict detection for a new configuration file: finds machines outside the cluster that
+//! use an address which the file adds to a VIP. `doctor` probes the addresses of all VIPs in the
+//! same way.
 //!
 //! The daemon can't send ARP or ND itself. So it sends packets to the address, and looks for the
 //! reply to the kernel's own request in the neighbour table.
@@ -15,28 +16,32 @@ use chinthe_config::{Announce, Config};
 use chinthe_core::{Mac, ProbeMethod};
 use chinthe_privileged::probes::neighbour;
 
-/// Nothing listens on the discard port (RFC 863), but a machine with the address refuses the
-/// connection.
+/// The discard port (RFC 863), to which the probes of an address are sent. Usually nothing listens
+/// there, but a machine that has the address shows itself by refusing the connection.
 const DISCARD: u16 = 9;
-/// A machine answers ARP within milliseconds.
+/// How long the probe of an address waits for a reply. A machine answers ARP within milliseconds.
 const TIMEOUT: Duration = Duration::from_millis(300);
-/// The kernel verifies a stale entry 5 s after its use (`delay_first_probe_time`).
+/// How long a probe waits for the kernel to verify a stale entry of the neighbour table. The kernel
+/// does that 5 s after the entry's use (`delay_first_probe_time`).
 const STALE_TIMEOUT: Duration = Duration::from_secs(6);
-/// The most addresses that one trial probes. Each takes a thread, and one of the 1,024 entries of
-/// the neighbour table.
+/// The maximum number of new VIP addresses that are probed for one configuration file. Each takes a
+/// thread, and one of the 1,024 entries of the neighbour table.
 const MAX_PROBED: usize = 128;
 
-/// A machine outside the cluster that has an address.
+/// A machine outside the cluster that uses an address which the new configuration file adds to a
+/// VIP.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Owner {
     pub(super) mac: Mac,
-    /// The machine has replied during the trial. Otherwise only the neighbour table names it.
+    /// Whether the machine has replied to the probe. If not, only an old entry of the neighbour
+    /// table names it.
     pub(super) has_replied: bool,
 }
 
 pub(super) type UsedAddresses = BTreeMap<IpAddr, Owner>;
 
-/// Probes the addresses that `config` adds, while this thread does other `work`.
+/// Probes the VIP addresses that `config` adds, on other threads, while this thread runs `work`.
+/// Returns the result of `work`, and the addresses that machines outside the cluster use.
 pub(super) fn probe_during<T>(
     config: &Config,
     baseline: &Baseline,
@@ -47,7 +52,7 @@ pub(super) fn probe_during<T>(
         .iter()
         .flat_map(|vip| &vip.addresses)
         .collect();
-    // With `vrrp` keepalived is meant to have the address. With `probe = "timeout"` the network
+    // With `vrrp` keepalived is meant to have the address. With `probe = "none"` the network
     // itself may answer for each address.
     let vips = config.vips.iter().filter(|vip| {
         vip.vrrp.is_none() && vip.announce == Announce::Arp && vip.probe == ProbeMethod::Arp
@@ -76,12 +81,12 @@ fn find_owner(ip: IpAddr, baseline: &Baseline) -> Option<Owner> {
     Some(Owner { mac, has_replied })
 }
 
-/// What the probe of an address has found.
+/// The result of probing an IP address: whether a machine uses it, and which one.
 #[derive(Debug, Clone, Copy)]
 pub struct AddressUse {
     /// The MAC address that the neighbour table has for the address.
     pub mac: Option<Mac>,
-    /// A machine with the address has replied during the probe, by IP, ARP or ND.
+    /// Whether a machine with the address has replied during the probe, by IP, ARP or ND.
     pub has_replied: bool,
 }
 
@@ -114,7 +119,9 @@ pub fn probe_address(
     }
 }
 
-/// Makes the kernel ask for the address. Returns whether a machine with this address answers by IP.
+/// Sends a UDP datagram and a TCP connect to the discard port of `ip`, which makes the kernel
+/// resolve the address by ARP or ND. Returns whether a machine accepts or refuses the connection
+/// within `timeout`.
 pub fn send_and_connect(ip: IpAddr, timeout: Duration) -> bool {
     let address = SocketAddr::new(ip, DISCARD);
     if let Ok(socket) = UdpSocket::bind((chinthe_wire::any_address(ip), 0)) {

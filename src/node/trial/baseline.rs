@@ -1,4 +1,5 @@
-//! The state of a running node with which the trial compares a new file.
+//! The state of a running node, against which a new configuration file is compared before it is
+//! applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -17,28 +18,31 @@ use chinthe_core::{
 };
 use chinthe_wire::member_id;
 
-/// What a running node has and serves at one moment.
+/// A running node's state at one moment: its ports, services, backends, checks and VIPs. The trial
+/// of a new configuration file compares against it, to predict what would stop working.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Baseline {
-    /// The node's name.
+    /// The name of the running node that this baseline describes.
     pub node: String,
-    /// The node's address.
+    /// The IP address at which the node exchanges messages with the other nodes.
     pub address: IpAddr,
     /// The digest of the running configuration, as in the status.
     pub digest: String,
-    /// The other nodes that a change of the cluster has to reach, by name.
+    /// The other nodes that belong to the cluster and have to get a cluster-wide change of the
+    /// configuration, by name.
     pub expected: BTreeMap<String, ExpectedNode>,
     pub(crate) running: Running,
     /// The configured ports that the node could not open after a crash.
     pub(super) missing_ports: Ports,
-    /// The addresses of services that had a client in the last five minutes.
+    /// The addresses and ports at which the node's services had a client in the last five minutes.
     #[serde(default)]
     pub(super) used_ports: Ports,
     pub(super) services: Vec<RunningService>,
     pub(super) backends: Vec<(BackendId, RunningBackend)>,
     /// The backends that an operator has taken out of service, with their configured addresses.
     pub(super) drained: Vec<(BackendId, String)>,
-    /// The verdict of each `[[check]]`, and the number in its file.
+    /// The current result of each `[[check]]`. A check that reads a file also has the number in
+    /// that file, if there is one.
     pub(super) checks: Vec<(CheckId, Verdict, Option<i16>)>,
     pub(super) vips: Vec<RunningVip>,
     pub(super) member_macs: BTreeSet<Mac>,
@@ -59,9 +63,9 @@ pub(super) struct RunningService {
 pub(super) struct RunningBackend {
     pub(super) is_down: bool,
     pub(super) is_usable: bool,
-    /// No operator has drained the backend or put it into maintenance.
+    /// Whether the backend is in service: no operator has drained it or put it into maintenance.
     pub(super) is_ready: bool,
-    /// The weight of an operator's override.
+    /// The weight that an operator has set for the backend, if it differs from the configured one.
     pub(super) weight: Option<u16>,
 }
 
@@ -71,7 +75,8 @@ pub(super) struct RunningVip {
     pub(super) addresses: Vec<IpAddr>,
     pub(super) is_held_here: bool,
     pub(super) is_eligible: bool,
-    /// The node can't hold the VIP for another reason than `track`, such as a drain.
+    /// Whether the node can't hold the VIP for a reason that is not a tracked service or check,
+    /// such as a drain. False on the VIP's holder.
     pub(super) is_excluded: bool,
 }
 
@@ -171,7 +176,8 @@ impl Baseline {
         self.running.admin_ports.contains(&address)
     }
 
-    /// The running VIPs whose clients `vip` gets. The addresses count, because a VIP can be renamed.
+    /// The running VIPs that `vip` of the new configuration continues: those with the same id or
+    /// with a common address. Addresses count because the new file may rename a VIP.
     pub(super) fn predecessors(&self, vip: &config::Vip) -> impl Iterator<Item = &RunningVip> {
         self.vips
             .iter()

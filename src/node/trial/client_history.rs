@@ -1,4 +1,6 @@
-//! When clients have last used each address and port of this node's services, and which clients.
+//! A record of recent clients: when each address and port of this node's services was last used,
+//! and from which client addresses. It shows whether a new configuration file would cut clients
+//! off.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,19 +12,22 @@ use crate::setup::ports::Ports;
 use chinthe_config::Transport;
 use chinthe_core::{ServiceId, Time};
 
-/// An address counts as used for this long after its last client.
+/// An address and port of a service counts as in use for this long after its last client.
 pub(super) const IN_USE_FOR: Duration = Duration::from_secs(300);
-/// A listener for all addresses can get clients at any number of them.
+/// The maximum number of local addresses with ports whose last use is stored, for each protocol. A
+/// limit is needed because a wildcard listener can get clients at any number of addresses.
 const MAX_ENTRIES: usize = 65_536;
-/// How many of its latest clients are stored for a service.
+/// The maximum number of client addresses that are stored for each service. The oldest is dropped
+/// first.
 const MAX_CLIENTS: usize = 64;
 
-/// The time of the last client, by protocol and address. It outlasts an upgrade.
+/// When a client last used each address and port of this node's services, and some recent client
+/// addresses of each service. A new daemon inherits it in an upgrade.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ClientHistory {
     tcp: BTreeMap<SocketAddr, Time>,
     udp: BTreeMap<SocketAddr, Time>,
-    /// A sample of each service's clients, with the time of their last arrival.
+    /// The addresses of each service's latest clients, each with the time of its last arrival.
     #[serde(default)]
     clients: BTreeMap<ServiceId, BTreeMap<IpAddr, Time>>,
 }

@@ -1,4 +1,5 @@
-//! Whether a file removes an address or a port that clients use, or refuses all clients of a service.
+//! Finds out whether a new configuration file would cut off current clients: it removes an address
+//! or a port that they use, or its `allow` admits none of a service's recent clients.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -10,13 +11,15 @@ use chinthe_config::{Config, Failure, Transport};
 use chinthe_privileged::probes::{addresses_with_closed_connections, addresses_with_connections};
 use chinthe_report::status::list;
 
-/// The finding for the clients of this node that `config` would cut off.
+/// The error to report if `config` would cut off current clients of this node, by removing an
+/// address or port in use or by an `allow` that excludes them all. `None` if it wouldn't.
 pub(super) fn find(config: &Config, baseline: &Baseline) -> Option<Failure> {
     find_removal(config, baseline).or_else(|| find_mistaken_allow(config, baseline))
 }
 
-/// The finding for a service whose `allow` has none of its latest clients. `deny` is not judged: it
-/// names the clients that the operator wants to cut off, and during an attack those are the latest.
+/// The error to report for the first service whose new `allow` admits none of its recent clients.
+/// `deny` is not checked: it names the clients that the operator wants to cut off, and during an
+/// attack those are the recent ones.
 fn find_mistaken_allow(config: &Config, baseline: &Baseline) -> Option<Failure> {
     for service in &config.services {
         let Some(running) = baseline.services.iter().find(|old| old.id == service.id) else {
@@ -40,8 +43,9 @@ fn find_mistaken_allow(config: &Config, baseline: &Baseline) -> Option<Failure> 
     None
 }
 
-/// The finding for the addresses and ports in use that `config` removes. The daemon has recorded the
-/// clients of its services. The kernel has the open connections, and the clients of other programs.
+/// The error to report if `config` removes addresses or ports that clients have used recently. The
+/// daemon has recorded the clients of its own services. The kernel supplies the open connections,
+/// and the recent clients of other programs.
 fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
     let kept = BTreeSet::from_iter(config.vip_addresses());
     let running = baseline.vips.iter().flat_map(|vip| &vip.addresses);
@@ -93,13 +97,15 @@ fn find_removal(config: &Config, baseline: &Baseline) -> Option<Failure> {
     ))
 }
 
-/// Whether one of these listeners gets the clients of an address.
+/// Whether one of the `listeners` receives the traffic for this protocol, address and port, also as
+/// a wildcard listener.
 fn includes(listeners: &Ports, (transport, address): (Transport, SocketAddr)) -> bool {
     let mut listeners = listeners.iter();
     listeners.any(|(protocol, at)| *protocol == transport && overlap(*at, address))
 }
 
-/// Whether the file leaves an address to a program on the nodes.
+/// Whether `config` leaves this TCP address and port to a program on the nodes: the address belongs
+/// to a VIP that has the port in `local_ports`.
 fn is_local_port(config: &Config, (transport, address): (Transport, SocketAddr)) -> bool {
     transport == Transport::Tcp
         && config.vips.iter().any(|vip| {

@@ -1,4 +1,5 @@
-//! What the results of a trial mean for each service and VIP of one node. This does no I/O.
+//! Predicts what a new configuration file would do to each service and VIP of one node, from the
+//! results of a trial run of its checks. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,13 +27,14 @@ const TRACK_HINT: &str =
     "correct what the VIP tracks; with a `weight` other than 0, a failure only lowers the priority";
 const LISTEN_HINT: &str = "if that is not intended, correct `listen` or the VIP's address; `0.0.0.0` covers only IPv4, and `[::]` only IPv6";
 
-/// The backends of one service after the reload.
+/// The predicted state of one service's backends after a reload with the new file.
 #[derive(Default)]
 struct Backends {
     has_usable: bool,
     /// The backends that the file makes unusable, each with the reason.
     failures: Vec<String>,
-    /// A failure is not just the reply of a server that has another role.
+    /// Whether at least one backend has a real fault. A server that replies but has another role,
+    /// such as a database replica, doesn't count.
     has_fault: bool,
 }
 
@@ -112,8 +114,9 @@ fn subjects(config: &Config) -> (Vec<&Service>, Vec<&Vip>) {
 }
 
 impl Forecast {
-    /// Adds that the host's firewall would drop all clients of these services of `config`. The caller
-    /// finds that out, because a daemon may not read the rules.
+    /// Adds to the forecast that the host's firewall would drop all clients of the `blocked`
+    /// services of `config`. The caller determines these services, because a daemon isn't allowed
+    /// to read the firewall's rules.
     pub fn add_blocked_services(&mut self, config: &Config, blocked: &[ServiceId]) {
         let mut outlooks: Vec<char> = self.outlooks.chars().collect();
         let (services, vips) = subjects(config);
@@ -181,8 +184,9 @@ fn sum_up(
     sum
 }
 
-/// Whether the check of `backend` has reached a node's proxy, at a port that the new file leaves to
-/// a local program (`share_port`). Such a check passes only until the reload.
+/// Whether the health check of `backend` has reached the running proxy of a node instead of a
+/// server. That happens at a port that the new file leaves to a local program (`share_port`). Such
+/// a check passes only until the reload.
 fn is_running_proxy(
     backend: &Backend,
     service: &Service,
@@ -306,7 +310,8 @@ impl Prediction<'_> {
         (vip.announce == Announce::Arp && !interface.has_carrier).then_some(name)
     }
 
-    /// Whether this node serves the clients of `service` now, perhaps under another name.
+    /// Whether this node serves the clients of the new file's `service` already now: a healthy
+    /// running service has the same id, or listens at one of its addresses under another name.
     fn is_served(&self, service: &Service) -> bool {
         let has_its_clients = |old: &RunningService| {
             old.id == service.id
@@ -330,7 +335,8 @@ impl Prediction<'_> {
             && !vip.track.iter().any(|track| self.forbids(track))
     }
 
-    /// Whether a tracked service or check would make this node ineligible.
+    /// Whether a tracked service or check would make this node ineligible for the VIP with the new
+    /// file.
     fn forbids(&self, track: &Track) -> bool {
         let result = self.result(track.what);
         let weight = Weight {
@@ -340,7 +346,8 @@ impl Prediction<'_> {
         result.verdict != Verdict::Unknown && weight.apply(result) == Contribution::Ineligible
     }
 
-    /// Whether a tracked service fails only because the file removes its backends.
+    /// Whether a tracked service works now, and would fail only because the new file removes its
+    /// usable backends, not because one fails a check.
     fn is_emptied(&self, track: &Track) -> bool {
         let mut services = self.config.services.iter();
         let service = services.find(|service| track.what == Tracked::Service(service.id));
@@ -389,7 +396,8 @@ impl Prediction<'_> {
         }
     }
 
-    /// The services that this node serves now and that the file keeps, each with its running form.
+    /// The services that this node serves now and that the new file keeps, each as a pair of the
+    /// running service and its new configuration.
     fn kept_services(&self) -> impl Iterator<Item = (&RunningService, &Service)> {
         let served = self.baseline.services.iter().filter(|old| old.is_served);
         served.filter_map(|old| {
@@ -400,8 +408,9 @@ impl Prediction<'_> {
         })
     }
 
-    /// The failure for a VIP that loses all listeners of a service, because a new address of the VIP
-    /// or of the service doesn't fit the other one.
+    /// The error to report if a service that gets clients at this VIP now would listen at no VIP
+    /// with the new file. That happens if the VIP's address or the service's `listen` changes, and
+    /// the two no longer match.
     fn lost_listeners(&self, vip: &Vip) -> Option<Failure> {
         let old_vip = self.baseline.predecessors(vip).next()?;
         let has_new_address = vip.ips().any(|ip| !old_vip.addresses.contains(&ip));
@@ -429,7 +438,8 @@ impl Prediction<'_> {
         services.any(|service| service.transport == transport && accepts(service, address))
     }
 
-    /// The findings that never refuse a reload.
+    /// The warnings about the new file that never make a reload fail, such as a check without a
+    /// result or a removed VIP address.
     fn warnings(&self, used: &UsedAddresses) -> Vec<Failure> {
         let config = self.config;
         let mut warnings: Vec<_> = config
@@ -504,8 +514,9 @@ impl Prediction<'_> {
         warnings
     }
 
-    /// The warning for a new `listen` address that neither the file nor this host has. The proxy
-    /// can bind any address, because another program may add it later.
+    /// The warning for a new `listen` address that belongs neither to a VIP or node in the file nor
+    /// to this host. It is no error: the proxy can bind any address, and another program may add it
+    /// later.
     fn unknown_listen_address(&self, service: &Service) -> Option<Failure> {
         let is_known = |ip: IpAddr| {
             let mut own = self
@@ -528,7 +539,8 @@ impl Prediction<'_> {
         ))
     }
 
-    /// The warnings for drained backends that get another name, because an override ends with its name.
+    /// The warnings for drained backends that the new file renames. A drain applies to a backend's
+    /// name, so such a backend would get clients again.
     fn ended_drains(&self) -> Vec<Failure> {
         let services = &self.config.services;
         let old_ids: BTreeSet<_> = self.baseline.backends.iter().map(|(id, _)| *id).collect();

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | the file alone | `chinthe_config::load` | `check`, and all below |
 //! | files, voters, interfaces, ports | `setup/validation.rs` | start, upgrade, and all below |
-//! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::forecast`] | reload, `apply`, `doctor` |
+//! | one run of the checks, and probes of new addresses | [`Trial::run_checks`], [`Trial::run_and_forecast`] | reload, `apply`, `doctor` |
 //! | the addresses and ports that the file removes although clients use them, and an `allow` that refuses all clients | `cutoff.rs` | reload, `apply`, `doctor` |
 //! | the firewall, which only root can read | [`Forecast::add_blocked_services`] | the commands `reload` and `apply` |
 //!
@@ -39,9 +39,9 @@ pub use self::verdict::{Tolerance, judge};
 pub use crate::cluster::reload_messages::{ExpectedNode, Forecast};
 pub use crate::setup::ports::{PortState, PortUse, TriedPort};
 
-/// Fails if a start, or with a `baseline` a reload, would refuse `config` on this host. Reads its
-/// client certificates into `config`. The secret is left out, because the daemon's environment can
-/// name another file.
+/// Fails if this host would refuse `config` at a start, or in a reload if there is a `baseline` of
+/// the running node. Also reads the client certificates that `config` names into it. The cluster's
+/// secret is not checked, because the daemon's environment can name another file for it.
 pub fn check_host(
     config: &mut Config,
     identity: &Identity,
@@ -62,8 +62,8 @@ pub fn check_host(
     Ok(())
 }
 
-/// The part of the trial for an upgrade, which runs no checks: the warning if `config` removes an
-/// address or port in use.
+/// The warning, if any, that `config` would cut off current clients, such as by removing an address
+/// or port in use. An upgrade uses only this part of the trial, and runs no checks.
 pub fn removal_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
     let forecast = Forecast {
         cutoff: cutoff::find(config, baseline),
@@ -72,7 +72,8 @@ pub fn removal_warnings(config: &Config, baseline: &Baseline) -> Vec<Failure> {
     judge(&[(&baseline.node, &forecast)], Tolerance::Removals).unwrap_or_default()
 }
 
-/// Each port that a node needs, with its state or the error of a bind.
+/// Tests whether each port that a node with `config` needs can be bound. Returns each port with its
+/// state or the error of the bind. `baseline` has the ports that the running node has open itself.
 pub fn try_ports<'a>(
     config: &'a Config,
     identity: &Identity,
@@ -102,12 +103,14 @@ pub fn try_ports<'a>(
     ports
 }
 
-/// The part of the trial that asks other programs and machines.
+/// A dry run of a new configuration against other programs and machines: it runs the health checks
+/// and `[[check]]`s once, and probes new VIP addresses for conflicts.
 #[derive(Debug, Clone, Copy)]
 pub struct Trial<'a> {
-    /// The configuration that is tried.
+    /// The new configuration that the trial tests.
     pub config: &'a Config,
-    /// The running configuration, whose checks are not run again. `None` runs all checks.
+    /// The running configuration. The trial skips the checks that are the same in it. With `None`
+    /// it runs all checks.
     pub running: Option<&'a Config>,
 }
 
@@ -145,14 +148,15 @@ impl Trial<'_> {
         chinthe_health::trial::run(&services, checks).map_err(|error| thread_error(&error))
     }
 
-    /// Runs the checks, probes the new addresses of VIPs, and compares the results with `baseline`.
-    /// Blocks for up to 12 s.
+    /// Runs the checks, probes the new addresses of VIPs, and predicts from the results what the
+    /// new configuration would change on the running node (`baseline`). Blocks for up to 12 s.
     pub fn forecast(self, baseline: &Baseline) -> Result<Forecast, Failure> {
         let (results, used) = addresses::probe_during(self.config, baseline, || self.run_checks());
         Ok(self.predict(baseline, &results?, &used))
     }
 
-    /// The forecast from the results of [`run_checks`](Self::run_checks) alone.
+    /// Predicts what the new configuration would change on the running node (`baseline`), from
+    /// existing `results` of [`run_checks`](Self::run_checks). Probes no addresses.
     pub fn forecast_from(self, baseline: &Baseline, results: &Results) -> Forecast {
         self.predict(baseline, results, &UsedAddresses::new())
     }

@@ -1,4 +1,5 @@
-//! The errors and warnings of a change, from the forecasts of all nodes that take part in it.
+//! Decides whether a new configuration file is accepted, and with which warnings, from the
+//! forecasts of all nodes that would apply it.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +8,31 @@ use chinthe_config::{ErrorReport, Failure};
 use chinthe_core::Outlook;
 use chinthe_report::status::list;
 
-/// Which findings are only warnings.
+/// Which predicted effects of a new configuration file are accepted with a warning. All others make
+/// the change fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tolerance {
-    /// Those that leave all clients served.
+    /// Accepts a file only if all clients would still be served.
     Usual,
-    /// Also the removal of an address or port in use. SIGHUP and `upgrade` have no `--force`.
+    /// Also accepts a file that cuts clients off, such as by removing an address or port in use,
+    /// but not one that causes an outage. This is for SIGHUP and `upgrade`, which have no
+    /// `--force`.
     Removals,
-    /// All findings.
+    /// Accepts the file whatever the forecast is (`--force`). All findings are warnings.
     Forced,
 }
 
 impl Tolerance {
-    /// The tolerance of a command that has the option `--force`.
+    /// The tolerance for a command with the option `--force`: `Forced` if the option is given,
+    /// otherwise `Usual`.
     pub fn of_command(force: bool) -> Self {
         if force { Self::Forced } else { Self::Usual }
     }
 }
 
-/// Returns the warnings about a file, or the errors if it would cause an outage or cut clients off.
-/// `forecasts` has the name of each node; all have tried the same configuration.
+/// Decides whether to accept a new configuration file. Returns its warnings, or the errors if it
+/// would cause an outage or cut clients off and `tolerance` doesn't allow that. `forecasts` has
+/// each node's name and its forecast for that same file.
 pub fn judge(
     forecasts: &[(&str, &Forecast)],
     tolerance: Tolerance,
@@ -76,7 +82,8 @@ pub fn judge(
         .with_hint("the file is refused because clients would fail; `--force` applies it anyway"))
 }
 
-/// The selected findings. One that several nodes have appears once, with their names.
+/// Collects the findings that `select` returns for each node's forecast, and prefixes each message
+/// with the names of the nodes that have it. Equal findings of several nodes appear once.
 fn merge(
     forecasts: &[(&str, &Forecast)],
     select: impl Fn(&Forecast) -> Vec<&Failure>,

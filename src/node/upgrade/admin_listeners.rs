@@ -20,14 +20,15 @@ pub(crate) struct AdminListeners {
     node_port: watch::Sender<Option<NodeListener>>,
     /// Copies of the listeners of `admin.listen` and `admin.socket`, to pass to a new daemon.
     copies: Sockets,
-    /// While this is true, the admin server accepts no clients: until this daemon has a status, and
-    /// after a new daemon has replaced it.
+    /// While this is true, the admin server accepts no clients. It is true at the start until this
+    /// daemon has published its first status, and again after a new daemon has replaced this one.
     pub(crate) pause: watch::Sender<bool>,
 }
 
 impl AdminListeners {
-    /// Opens or inherits the listeners. After a crash the node runs without those that it can't
-    /// open: another user may have taken one in the meantime.
+    /// Opens the admin server's listeners, or takes them over from the old daemon in an upgrade.
+    /// After a crash the node runs without those that it can't open, because another user may have
+    /// taken one in the meantime.
     pub(crate) fn open(
         node: &Node,
         certificate: Option<Certificate>,
@@ -126,7 +127,8 @@ impl AdminListeners {
         });
     }
 
-    /// Copies of all listeners, for a new daemon.
+    /// Duplicates the sockets of all listeners of the admin server, to pass them to a new daemon in
+    /// an upgrade.
     pub(crate) fn copy_sockets(&self) -> io::Result<Sockets> {
         let mut sockets = Sockets::default();
         self.copies

@@ -1,5 +1,5 @@
-//! The old daemon's side of a replacement, from the start of the new daemon until it accepts the
-//! state.
+//! The old daemon's side of an upgrade, from the start of the new daemon process until that one
+//! accepts the old daemon's state.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,11 +25,13 @@ use chinthe_report::telemetry::VERSION;
 const FIRST_OFFER: Duration = Duration::from_millis(10);
 const LONGEST_OFFER: Duration = Duration::from_millis(500);
 
-/// Who has asked for a reload or an upgrade.
+/// The origin of a request for a reload or an upgrade (an operator or a signal), and the channel
+/// for its result.
 #[derive(Debug)]
 pub(crate) struct Requester {
     pub(crate) by: String,
-    /// The channel for the result. `None` if a signal has asked, so that no client waits.
+    /// The channel for the result of the reload or upgrade. `None` if no client waits for it, as
+    /// after a signal.
     pub(crate) answer: Option<oneshot::Sender<ReloadResult>>,
 }
 
@@ -42,12 +44,13 @@ pub(crate) enum StartReason {
         changed: Option<Vec<String>>,
         requester: Requester,
     },
-    /// The new daemon only checks that it could start, and then ends. The reply is the digest of
-    /// its configuration.
+    /// The new daemon only tests whether it could start with the configuration files on disk, and
+    /// then ends. The channel receives the digest of that configuration, or the error.
     Trial(oneshot::Sender<Result<String, ErrorReport>>),
 }
 
-/// A running attempt to start a new daemon and pass the state to it.
+/// An upgrade in progress, as the old daemon sees it: from the start of the new daemon process
+/// until that one has accepted the state or has failed.
 pub(crate) struct Attempt {
     pub(crate) reason: StartReason,
     /// The thread that starts the new daemon and waits until it is ready.
@@ -55,13 +58,14 @@ pub(crate) struct Attempt {
     /// The new daemon, once it has reported that it is ready.
     pub(crate) new: Option<NewDaemon>,
     pub(crate) deadline: Time,
-    /// `SIGHUP` has arrived during the attempt, perhaps after the new daemon has read the file. So
-    /// a reload follows when the attempt has ended.
+    /// Whether `SIGHUP` has arrived during this upgrade, perhaps after the new daemon has read the
+    /// configuration file. If so, a reload follows when the upgrade has ended.
     pub(crate) reload_again: bool,
 }
 
 impl Attempt {
-    /// Begins an attempt. `thread` is the result of [`NewDaemon::start`].
+    /// Begins to track an upgrade, which has `PREPARE_TIMEOUT` to finish. `thread` starts the new
+    /// daemon, and is the result of [`NewDaemon::start`].
     pub(crate) fn new(
         reason: StartReason,
         thread: JoinHandle<Result<NewDaemon, ErrorReport>>,
@@ -75,7 +79,8 @@ impl Attempt {
         }
     }
 
-    /// The new daemon, if it is ready and waits for the state. Never blocks.
+    /// Returns the new daemon if it is ready and waits for the old daemon's state, and `None` if it
+    /// is not ready yet. Fails if it could not start or has timed out. Never blocks.
     pub(crate) fn ready_daemon(
         &mut self,
         now: Time,
@@ -112,7 +117,8 @@ pub(crate) struct NewDaemon {
     /// The digest of the new daemon's configuration.
     pub(crate) config: String,
     next_offer: Duration,
-    /// The daemon has missed an offer, and has not reported since then that it is ready.
+    /// Whether the new daemon has failed to accept the last offer of the old daemon's state in
+    /// time, and has not reported since then that it is ready again.
     is_late: bool,
 }
 
@@ -185,7 +191,8 @@ impl NewDaemon {
         })
     }
 
-    /// What the new daemon changes: the options of a reload, or else the version.
+    /// Describes for the operator what the new daemon changes: the `changed` options of a reload
+    /// or, if that is `None`, the version of the binary.
     pub(crate) fn changes(&self, changed: Option<Vec<String>>) -> Vec<String> {
         changed.unwrap_or_else(|| {
             vec![if self.version == VERSION {
@@ -196,8 +203,9 @@ impl NewDaemon {
         })
     }
 
-    /// Offers the state that was saved at `saved_at`, for at most `limit`. True if the new daemon
-    /// has accepted it.
+    /// Offers the old daemon's `state` to the new daemon, and waits for the reply until at most
+    /// `limit` after `saved_at`, the time at which the state was saved. Returns true if the new
+    /// daemon has accepted it.
     pub(crate) fn offer(
         &mut self,
         state: &impl Serialize,

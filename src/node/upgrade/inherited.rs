@@ -16,7 +16,8 @@ use chinthe_privileged::launcher::Launcher;
 use chinthe_proxy as proxy;
 use chinthe_report::admin;
 
-/// What a daemon gets from the old one. Empty if there is no old one.
+/// What a new daemon receives from the old one at the start of an upgrade: its sockets, and facts
+/// about the running node. Empty at a normal start.
 #[derive(Default)]
 pub(crate) struct Inherited {
     pub(crate) sockets: Sockets,
@@ -55,6 +56,8 @@ impl Inherited {
     ) -> Result<Opened, Failure> {
         let mut opened = Opened::new();
         for listener in listeners::configured(config) {
+            // A daemon that only tries the configuration must not take clients' datagrams from the
+            // running one.
             if self
                 .predecessor
                 .as_ref()
@@ -78,7 +81,8 @@ impl Inherited {
         Ok(opened)
     }
 
-    /// Applies the congestion control and the number of workers to inherited TCP sockets.
+    /// Adapts the TCP `sockets` that a listener has inherited in an upgrade to the new settings:
+    /// sets their congestion control, and adds sockets until each proxy worker has one.
     fn adapt(
         &self,
         sockets: &mut Vec<Socket>,
@@ -88,6 +92,7 @@ impl Inherited {
     ) -> io::Result<()> {
         let congestion_control = settings.congestion_control.as_deref();
         let default = tcp_congestion(Socket::new(Domain::IPV4, Type::STREAM, None)?)?;
+        // The running daemon uses the same sockets, so a trial must not change them.
         if !self.is_trial() {
             for socket in &*sockets {
                 set_tcp_congestion(socket, congestion_control.unwrap_or(&default))?;

@@ -16,10 +16,11 @@ use chinthe_privileged::clock;
 use chinthe_privileged::launcher::channel::{Channel, Received, poll_for};
 use chinthe_privileged::launcher::files::{from_memory_file, to_memory_file};
 
-/// What a new daemon has to know about the old one before it reads the configuration.
+/// The facts about the old daemon that a new daemon needs in an upgrade before it reads the
+/// configuration.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Predecessor {
-    /// The version of the old daemon's messages between nodes.
+    /// The version of the protocol between nodes that the old daemon uses.
     #[serde(default)]
     pub(crate) message_version: u8,
     /// The name of the running node.
@@ -27,12 +28,14 @@ pub(crate) struct Predecessor {
     /// The old daemon's `admin.node_port`. No socket is passed on for it if the old daemon could
     /// not open it.
     pub(crate) node_port: Option<u16>,
-    /// The old daemon only checks whether a new one can start.
+    /// Whether the new daemon is started only to test that it can start with the configuration, and
+    /// will not take over.
     pub(crate) is_trial: bool,
     pub(crate) running: Running,
 }
 
-/// What the two daemons send each other. [`crate::upgrade`] shows the order.
+/// A message between the old and the new daemon, during an upgrade and afterwards.
+/// [`crate::upgrade`] shows their order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
     /// Passes one socket, which is attached to the message, to the new daemon.
@@ -52,35 +55,41 @@ pub(crate) enum Message {
     /// The old daemon offers its state. Attached is a separate connection for `State` and
     /// `Accepted`, which the old daemon shuts down to withdraw the offer.
     Offer,
-    /// The old daemon's state, in an attached memory file because it can be larger than a packet.
+    /// From the old daemon to the new one: the old daemon's state. It is in an attached memory
+    /// file, because it can be larger than a packet.
     State,
     Accepted,
-    /// The new daemon has taken over. With `has_forwarder`, its forwarder replaces the rules of the
-    /// old forwarder.
+    /// From the new daemon to the old one: it has taken over. With `has_forwarder` it runs a
+    /// forwarder process, which replaces the kernel's forwarding rules of the old one.
     Running {
         has_forwarder: bool,
     },
-    /// From an old daemon, in an attached memory file: for each service and backend the open
-    /// connections, and the bytes since the last such message.
+    /// From a replaced daemon to the running one, in an attached memory file: for each service and
+    /// backend the open connections, and the bytes since the last such message.
     Traffic,
-    /// From an old daemon, in an attached memory file: its clients and places at each address of a
-    /// backend. It precedes each `Traffic`. Version 0.6 doesn't send it.
+    /// From a replaced daemon to the running one, in an attached memory file: for each address of a
+    /// backend, how many clients it has there and how much of `max_connections` it reserves. It
+    /// precedes each `Traffic`. Version 0.6 doesn't send it.
     Loads {
-        /// The time in the last `Shares` that the old daemon has applied.
+        /// The timestamp of the last `Shares` message that the replaced daemon has applied. The
+        /// running daemon ignores loads from before its latest `Shares`.
         shares_of: Time,
     },
-    /// For an old daemon, in an attached memory file: its shares of the backends' limits, as of this time.
+    /// From the running daemon to a replaced one, in an attached memory file: how much of each
+    /// backend's `max_connections` the replaced daemon may use. The field is the time of sending,
+    /// which `Loads` echoes.
     Shares(Time),
-    /// For an old daemon, in an attached memory file: the pools of the running daemon.
+    /// From the running daemon to a replaced one, in an attached memory file: the backends that may
+    /// currently get new connections, for each service.
     Pools,
-    /// For an old daemon: cut the connections through these addresses, which this machine no longer
-    /// has.
+    /// Orders a replaced daemon to cut the connections of clients that connected to these
+    /// addresses, which this machine no longer has.
     Abandon(Vec<IpAddr>),
-    /// For an old daemon: close the UDP listeners, which it has kept to send replies to its
+    /// Orders a replaced daemon to close the UDP listeners that it has kept to send replies to its
     /// clients.
     CloseUdpListeners,
-    /// For an old daemon: write the open connections of one service, or of all, to the attached socket.
-    /// Each is a line of JSON.
+    /// Orders a replaced daemon to write the open connections of one service, or of all, to the
+    /// attached socket. Each connection is a line of JSON.
     List(Option<ServiceId>),
 }
 
@@ -101,7 +110,8 @@ impl Link {
         self.send_until(message, None, Time::ZERO)
     }
 
-    /// Sends a message with `content` in a memory file, which can be larger than a packet. Never blocks.
+    /// Sends the other daemon a message with `content` in an attached memory file, which can be
+    /// larger than a packet. Never blocks.
     pub(super) fn send_with(&self, message: &Message, content: &impl Serialize) -> io::Result<()> {
         self.send_until(message, Some(to_memory_file(content)?.as_fd()), Time::ZERO)
     }
@@ -139,9 +149,9 @@ impl Link {
         }
     }
 
-    /// Offers the state to the new daemon until `deadline`. Returns true if, and only if,
-    /// [`accept_state`](Self::accept_state) returns the state there, so both daemons agree on which
-    /// of them continues.
+    /// Offers the old daemon's state to the new daemon until `deadline`. Returns true if, and only
+    /// if, [`accept_state`](Self::accept_state) returns the state in the new daemon, so both
+    /// daemons agree on which of them continues.
     pub(super) fn offer_state(&self, state: &impl Serialize, deadline: Time) -> io::Result<bool> {
         let (mut offer, socket) = Self::pair()?;
         offer.send_until(

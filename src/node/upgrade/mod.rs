@@ -41,8 +41,8 @@ pub(crate) use self::link::{Link, Message, Predecessor};
 pub(crate) use self::old_daemons::{OldDaemons, Replaced, read_list};
 pub(crate) use self::sockets::{Purpose, Sockets};
 
-/// How long a new daemon may take to become ready. This is shorter than the timeout of a step of
-/// `reload --cluster`.
+/// How long a new daemon may take to become ready in an upgrade. This is shorter than the time that
+/// `reload --cluster` waits for a node's answer.
 pub(crate) const PREPARE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The error for an upgrade in which the new daemon has not replaced the old one.
@@ -59,8 +59,8 @@ pub(crate) fn failure(error: &io::Error) -> Failure {
     )
 }
 
-/// Refuses an upgrade if the other daemon's messages between nodes have another version. The node
-/// would lose its contact with the cluster.
+/// Refuses an upgrade if `message_version`, the other daemon's version of the protocol between
+/// nodes, differs from that of this binary. The node would lose its contact with the cluster.
 pub(crate) fn check_compatible(message_version: u8) -> Result<(), Failure> {
     if message_version == chinthe_wire::message::VERSION {
         return Ok(());

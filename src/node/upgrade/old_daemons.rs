@@ -21,49 +21,60 @@ use chinthe_proxy::{
     Bytes, Counters, Forwarded, Listeners, OpenConnection, Plan, Pools, Proxy, Traffic,
 };
 
-/// While this many old daemons still have connections, a further upgrade is refused.
+/// A further upgrade is refused while this many daemons that earlier upgrades have replaced still
+/// finish their connections.
 const MAX_OLD_DAEMONS: usize = 32;
-/// How often an old daemon reports its connections.
+/// How often a daemon that an upgrade has replaced reports its open connections to the running
+/// daemon.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the new clients of backends with a limit wait for the first report of an old daemon.
+/// How long the new daemon waits after an upgrade for the old daemon's first report of its
+/// connections. Meanwhile new clients of backends with `max_connections` wait.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the links are read during that wait.
+/// How often the new daemon polls for the old daemon's first report of its connections after an
+/// upgrade.
 const FIRST_REPORT_POLL: Duration = Duration::from_millis(2);
-/// How long a replaced daemon keeps its admin server, to finish the requests that it has accepted.
-/// One of them has asked for the upgrade.
+/// How long a daemon that an upgrade has replaced keeps its admin server running, to finish the
+/// requests that it has accepted. One of them is the request for the upgrade.
 const ADMIN_TIME: Duration = Duration::from_millis(600);
 
-/// The content of [`Message::Traffic`].
+/// The content of [`Message::Traffic`]: an old daemon's open connections and newly relayed bytes,
+/// for each service and backend.
 type TrafficReport = Vec<((ServiceId, BackendId), Traffic)>;
 
-/// The running daemon's links to the old daemons that still finish connections. Dropping this makes
-/// them cut their connections.
+/// The running daemon's links to the daemons that upgrades have replaced, and that still finish
+/// their client connections. Dropping this makes them cut those connections.
 #[derive(Default)]
 pub(crate) struct OldDaemons {
     daemons: Vec<OldDaemon>,
     read_at: Time,
-    /// The bytes that old daemons have reported to this daemon, also those that have ended since.
+    /// The total bytes that old daemons have reported as relayed, by service and backend. It
+    /// includes the reports of daemons that have ended since.
     pub(crate) relayed: Forwarded,
 }
 
 struct OldDaemon {
     link: Link,
-    /// The latest report.
+    /// This old daemon's latest report of its open connections and relayed bytes.
     traffic: TrafficReport,
-    /// Whether the present pools were sent to this daemon.
+    /// Whether this old daemon has been sent the current pools, the usable backends of each
+    /// service.
     has_pools: bool,
     loads: OldLoads,
-    /// The daemon sends [`Message::Loads`].
+    /// Whether this old daemon has ever sent [`Message::Loads`]. Version 0.6 doesn't, so its load
+    /// on each backend is estimated.
     has_sent_loads: bool,
-    /// When the daemon last got more places. A report from before that is outdated.
+    /// When this old daemon was last sent new shares of the backends' `max_connections`. Load
+    /// reports that it has made before applying them are ignored.
     placed_at: Time,
-    /// Until when the first report is awaited. `None` after it has arrived.
+    /// The deadline for this old daemon's first report of its connections. `None` after the report
+    /// has arrived or the deadline has passed.
     awaited_until: Option<Time>,
 }
 
 impl OldDaemon {
-    /// Derives the loads of a daemon of version 0.6, which reports only the connections of each
-    /// backend. They count in equal parts at the backend's addresses.
+    /// Estimates the connections at each backend address for an old daemon of version 0.6, which
+    /// reports only a total for each backend. The total is divided equally among the backend's
+    /// addresses.
     fn estimate_loads(&mut self, core: &Core) {
         self.loads.clear();
         for ((_, id), traffic) in &self.traffic {
@@ -103,8 +114,9 @@ impl OldDaemons {
         self.daemons.len() >= MAX_OLD_DAEMONS
     }
 
-    /// Reads the old daemons' traffic reports, and removes daemons that have ended. Returns false
-    /// if nothing was read because it is not due yet.
+    /// Reads the traffic reports of the daemons that upgrades have replaced, and removes those that
+    /// have ended. Returns false if nothing was read, because there is no such daemon or the next
+    /// read is not due yet.
     pub(crate) fn update(&mut self, now: Time) -> bool {
         if self.daemons.is_empty() || now < self.read_at {
             return false;
@@ -141,18 +153,22 @@ impl OldDaemons {
         true
     }
 
-    /// Whether the connections of an old daemon are not known yet.
+    /// Whether the running daemon still waits for an old daemon's first report of its connections
+    /// after an upgrade.
     fn are_awaited(&self) -> bool {
         self.daemons.iter().any(|one| one.awaited_until.is_some())
     }
 
-    /// When [`update`](Self::update) is due, if new clients may be waiting for its result.
+    /// When [`read_reports_if_due`](Self::read_reports_if_due) has to run next while an old
+    /// daemon's first report is pending, because new clients may be waiting for that report.
+    /// Otherwise `None`.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.are_awaited().then_some(self.read_at)
     }
 
-    /// Divides the node's shares of the backends' limits between the old daemons and the `proxy` of this
-    /// one. Returns the clients of all of them; `None` while those of an old daemon are unknown.
+    /// Divides this node's shares of the backends' `max_connections` between the old daemons and
+    /// the `proxy` of the running one. Returns the clients of all these daemons at each backend
+    /// address, or `None` while an old daemon has not reported yet.
     pub(crate) fn divide_shares(&mut self, core: &Core, proxy: &Proxy) -> Option<BackendLoads> {
         if self.are_awaited() {
             return None;
@@ -204,15 +220,17 @@ impl OldDaemons {
         counts
     }
 
-    /// Sends the pools to the old daemons. They choose the backends of their waiting clients from
-    /// them, and apply `when_backend_down` and `when_backend_returns` to their connections.
+    /// Sends the pools (each service's usable backends) to the daemons that upgrades have replaced.
+    /// These choose the backends of their waiting clients from the pools, and apply
+    /// `when_backend_down` and `when_backend_returns` to their connections.
     pub(crate) fn set_pools(&mut self, pools: &Pools) {
         for daemon in &mut self.daemons {
             daemon.has_pools = daemon.link.send_with(&Message::Pools, pools).is_ok();
         }
     }
 
-    /// Whether an old daemon is new in the list, or the pools could not be sent to it.
+    /// Whether some old daemon lacks the current pools (each service's usable backends), because it
+    /// was just added or because sending them has failed.
     pub(crate) fn need_pools(&self) -> bool {
         self.daemons.iter().any(|daemon| !daemon.has_pools)
     }
@@ -254,15 +272,17 @@ impl OldDaemons {
     }
 }
 
-/// What is left of this daemon after a new one has replaced it.
+/// The state that a daemon keeps after an upgrade has replaced it, to finish its open client
+/// connections.
 pub(crate) struct Replaced {
     pub(crate) link: Link,
     pub(crate) services: Vec<Service>,
     pub(crate) pools: Pools,
-    /// The proxy's counters at the replacement, and then at the latest report.
+    /// The proxy's counters as of the latest traffic report to the running daemon or, before the
+    /// first report, as of the upgrade. The next report has the bytes since then.
     pub(crate) reported: Counters,
-    /// The old guard, kept until the launcher has killed it. If its channel closed before that, it
-    /// would remove the VIPs' addresses.
+    /// The old daemon's guard process, whose channel is kept open until the launcher has killed it.
+    /// If the channel closed before that, the guard would remove the VIPs' addresses.
     pub(crate) guard: Option<Guard>,
 }
 
@@ -320,7 +340,9 @@ impl Replaced {
         }
     }
 
-    /// Gives up the places that no waiting client needs, and reports the others.
+    /// In a replaced daemon: gives up the reserved parts of the backends' `max_connections` that no
+    /// waiting client needs. Then reports its clients and remaining reservations to the running
+    /// daemon.
     fn report_loads(&self, shares_of: Time, proxy: &Proxy) {
         let mut shares = proxy.shares();
         limits::release_places(&mut shares, &proxy.backend_loads());
@@ -356,8 +378,9 @@ impl Replaced {
         }
     }
 
-    /// Applies the pools of the running daemon. Backends that only that daemon has are added to
-    /// `plan`, so that the traffic of waiting clients that get them is counted.
+    /// In a replaced daemon: applies the pools (each service's usable backends) that the running
+    /// daemon has sent. Backends that only that daemon has are added to `plan`, so that the traffic
+    /// of waiting clients that get them is counted.
     fn follow_pools(&mut self, running: &Pools, plan: &mut Plan, proxy: &Proxy) {
         let mut has_new_backends = false;
         for service in &mut plan.services {
@@ -376,7 +399,8 @@ impl Replaced {
     }
 }
 
-/// Answers [`Message::List`] on a thread of its own, which ends when the reader closes its socket.
+/// Answers [`Message::List`]: writes each of the `connections` to `socket` as a line of JSON. That
+/// happens on a thread of its own, which ends at the latest when the reader closes its socket.
 fn write_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
     let write = move || -> io::Result<()> {
         let mut socket = BufWriter::new(socket);
@@ -389,8 +413,8 @@ fn write_list(connections: Receiver<OpenConnection>, socket: UnixStream) {
     let _ = thread::Builder::new().name("list".into()).spawn(write);
 }
 
-/// The connections in an old daemon's answer to [`Message::List`]. The list ends early if the daemon
-/// sends nothing for `timeout`.
+/// Reads from `socket` the open connections that an old daemon sends in reply to [`Message::List`].
+/// The list ends early if the daemon sends nothing for `timeout`.
 pub(crate) fn read_list(
     socket: UnixStream,
     timeout: Duration,

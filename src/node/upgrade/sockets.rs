@@ -1,5 +1,5 @@
-//! The sockets that a new daemon inherits. Clients and datagrams that wait in their queues are not
-//! lost.
+//! The sockets that the old daemon passes to the new one in an upgrade, so that the clients and
+//! datagrams that wait in their queues are not lost.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,16 +15,20 @@ use chinthe_privileged::launcher::Role;
 /// The role of a socket that an old daemon passes to a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
-    /// A listener of one proxy worker.
+    /// A socket at which one proxy worker accepts the clients of a service, with its protocol and
+    /// address.
     Service(Transport, SocketAddr),
     Admin(SocketAddr),
     AdminSocket(PathBuf),
     Peers(std::net::IpAddr),
-    /// Reserves the number of the daemon in its network namespace.
+    /// The abstract Unix socket whose name reserves the daemon's instance number, which
+    /// distinguishes the daemons in one network namespace.
     Instance,
-    /// The connection to a still older daemon.
+    /// The connection to a daemon that an earlier upgrade has replaced, and that still finishes its
+    /// client connections.
     OldDaemon,
-    /// The netlink socket that owns the spare nftables tables of the guard or of the forwarder.
+    /// The netlink socket that owns the spare nftables tables of the guard or forwarder process.
+    /// These copies of the process's rules stay in force as long as the socket is open.
     SpareOwner(Role),
 }
 

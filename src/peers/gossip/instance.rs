@@ -28,11 +28,11 @@ use super::transport::{SealedTransport, lock};
 use super::view::{self, Namesake, OwnValues, View};
 use super::{Dropped, Report};
 
-/// The time between two rounds while values or members change.
+/// The gossip interval while values or members change.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The time between two of chitchat's own rounds, which are all that an idle cluster needs.
+/// chitchat's own gossip interval. Its exchanges are all that an idle cluster needs.
 const IDLE_INTERVAL: Duration = INTERVAL.saturating_mul(2);
-/// How many members a round between two of chitchat's reaches.
+/// How many members get an exchange in each gossip interval between two of chitchat's own.
 const MEMBERS_PER_ROUND: usize = 3;
 /// After this time each member has received the state of all others, even if datagrams were lost.
 const SETTLED: Duration = INTERVAL.saturating_mul(8);
@@ -47,10 +47,10 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// How many exchanges with each member follow a publication. One of them can fail: it takes three
 /// datagrams.
 const PUSHES: u32 = 2;
-/// With more members than this, the answers would fill the socket's buffer. Then the regular rounds
-/// have to do.
+/// With more members than this, the answers would fill the socket's buffer. Then the regular
+/// exchanges have to do.
 const MAX_PUSHED: usize = 30;
-/// How many peers that do not answer are tried in each round.
+/// How many peers that do not answer are tried in each gossip interval.
 const SILENT_PEERS: usize = 3;
 /// Replaces [`SILENT_PEERS`] while this instance is new: chitchat chooses at random, and some peers
 /// would wait for seconds.
@@ -103,7 +103,8 @@ struct Instance {
     changed_at: Instant,
     /// Peers with which an exchange was started when their addresses were new.
     greeted: BTreeSet<SocketAddr>,
-    /// How many silent peers have been tried: each round continues where the last one ended.
+    /// How many silent peers have been tried: each gossip interval continues where the last one
+    /// ended.
     tried: usize,
     namesakes: BTreeMap<ChitchatId, WatchedNamesake>,
     /// [`View::invalid`] of the last read.

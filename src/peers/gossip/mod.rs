@@ -19,7 +19,7 @@
 //! * **restarts** (`supervisor`): when chitchat fails, a new instance continues with all members
 //!   and values;
 //! * **speed** (`instance`): changes reach all members within milliseconds instead of the next
-//!   round.
+//!   gossip interval.
 //!
 //! The messages of the timeline use the same sealed channel, and bypass chitchat: see [`EventSender`].
 

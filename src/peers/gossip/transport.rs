@@ -22,7 +22,8 @@ pub(super) struct Datagram {
     pub(super) from: SocketAddr,
 }
 
-/// How many peers can wait for an answer to their proof. The next round of gossip finds the others.
+/// How many peers can wait for an answer to their proof. The others are found in the next gossip
+/// interval.
 const MAX_PROVEN: usize = 64;
 
 /// The sealed connection to the other nodes. It outlives all instances of chitchat: the envelope's
@@ -202,7 +203,7 @@ struct SealedSocket {
 
 #[async_trait]
 impl Socket for SealedSocket {
-    /// Never fails, because chitchat would stop. The next round of gossip repeats what was lost.
+    /// Never fails, because chitchat would stop. The next gossip exchange repeats what was lost.
     async fn send(&mut self, to: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
         // An earlier instance of this node had the same address. This node's own datagrams would
         // count as replayed.

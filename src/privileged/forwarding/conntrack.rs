@@ -61,8 +61,8 @@ const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 const CTA_PROTOINFO_TCP_FLAGS_ORIGINAL: u16 = 4;
 const CTA_PROTOINFO_TCP_FLAGS_REPLY: u16 = 5;
 
-/// Only the minimum of a NAT range is needed: without a maximum, the range has one address and one
-/// port.
+/// The ctnetlink attributes of a NAT range. Only the minimum is needed: without a maximum, the
+/// range has one address and one port.
 const CTA_NAT_V4_MINIP: u16 = 1;
 const CTA_NAT_PROTO: u16 = 3;
 const CTA_NAT_V6_MINIP: u16 = 4;
@@ -81,9 +81,11 @@ const TCP_CONNTRACK_CLOSE: u8 = 8;
 /// Makes conntrack accept any TCP sequence number. A replica needs that, because this node has not
 /// seen the packets that another node has forwarded.
 const IP_CT_TCP_FLAG_BE_LIBERAL: u8 = 0x08;
-/// Conntrack has seen data without its acknowledgement, and so gives the entry a short timeout.
+/// The TCP flag of a conntrack entry that has seen data without its acknowledgement, and so gets a
+/// short timeout.
 const IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED: u8 = 0x10;
-/// Conntrack compares a reset with the highest acknowledgement that it has recorded.
+/// The TCP flag of a conntrack entry that makes conntrack compare a reset with the highest
+/// acknowledgement that it has recorded.
 const IP_CT_TCP_FLAG_MAXACK_SET: u8 = 0x20;
 
 /// The multicast groups for new, changed and destroyed entries, as a bit mask.
@@ -111,8 +113,9 @@ pub(super) struct Conntrack {
     /// can ignore its own changes.
     port: u32,
     events: OwnedFd,
-    /// The removal requests that [`queue_closed`](Self::queue_closed) has prepared and that are not
-    /// sent yet.
+    /// The netlink requests that remove conntrack entries of closed connections.
+    /// [`queue_removal_of_closed`](Self::queue_removal_of_closed) has prepared them, and they are
+    /// not sent yet.
     removals: Vec<Vec<u8>>,
 }
 
@@ -180,8 +183,8 @@ impl Conntrack {
         .accepted()
     }
 
-    /// Sends changes to the kernel. Returns the connections that it has not added because another
-    /// entry is in the way.
+    /// Sends changes of conntrack entries to the kernel. Returns the connections that it has not
+    /// added because another entry is in the way.
     pub(super) fn apply(&self, changes: &[KernelChange]) -> io::Result<Vec<Connection>> {
         if changes.is_empty() {
             return Ok(Vec::new());
@@ -226,8 +229,8 @@ impl Conntrack {
         !self.removals.is_empty()
     }
 
-    /// Sends at most `MAX_CHANGES` of the queued removals, so that they don't delay the
-    /// replication, which is more urgent.
+    /// Sends at most `MAX_CHANGES` of the queued requests that remove conntrack entries of closed
+    /// connections, so that they don't delay the replication, which is more urgent.
     pub(super) fn send_some_removals(&mut self) -> io::Result<()> {
         let removals = self
             .removals
@@ -280,15 +283,16 @@ pub(super) struct ConntrackEntry {
     /// The source after SNAT.
     pub(super) source: SocketAddr,
     pub(super) state: EntryState,
-    /// The destination has sent a packet.
+    /// Conntrack has seen a reply packet from the connection's destination.
     pub(super) is_replied: bool,
     /// One side has sent a FIN, and the other side has acknowledged it (`CLOSE_WAIT`). Only entries
     /// from a dump have this flag, not those from events.
     pub(super) is_half_closed: bool,
-    /// The entry is `ESTABLISHED` and accepts any sequence number, as after a move. Only entries
-    /// from a dump have this flag.
+    /// The entry is `ESTABLISHED` and accepts any sequence number, as the forwarder sets it after
+    /// the VIP has moved between nodes. Only entries from a dump have this flag.
     pub(super) is_liberal: bool,
-    /// The rules have seen a FIN or a reset in the client's name.
+    /// The forwarder's nftables rules have seen a FIN or a reset from the client's address, which
+    /// may be forged.
     pub(super) has_client_ended: bool,
     /// The time until the entry expires without a packet.
     pub(super) time_left: Option<Duration>,
@@ -541,13 +545,13 @@ impl ConntrackEntry {
 pub enum KernelChange {
     /// Add the entry of this connection, in place of any other with the same key.
     Add(Connection),
-    /// Accept any sequence number, and restart the entry's timeout.
+    /// Make the conntrack entry accept any TCP sequence number, and restart its timeout.
     AcceptAnySequence(Key),
-    /// Restart the entry's timeout.
+    /// Restart the conntrack entry's timeout, with the five days of an established connection.
     Renew(Key),
     /// Give the entry the timeout of a closed connection.
     Expire(Key),
-    /// Remove the entry.
+    /// Remove the conntrack entry with this key.
     Remove(Key),
 }
 

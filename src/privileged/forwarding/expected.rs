@@ -12,9 +12,9 @@ use super::protocol::{DesiredState, Frontend};
 /// How long a half-closed connection lasts without a packet, if its service sets no timeout.
 /// kube-proxy has the same time.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Tells from its remaining time whether a half-closed entry has had a packet since the forwarder
-/// renewed it. A packet resets the timeout to the kernel's 60 s, and a renewal sets five days. So
-/// an entry with more than this time left has had no packet.
+/// The threshold of remaining time above which a half-closed conntrack entry has had no packet
+/// since the forwarder renewed it. A packet resets the timeout to the kernel's 60 s, and a renewal
+/// sets five days.
 const RENEWED: Duration = Duration::from_secs(24 * 3600);
 /// The upper limit for a service's timeout of half-closed connections. After this long, a renewed
 /// entry still has more than [`RENEWED`] left, so it is still recognized as idle.
@@ -26,15 +26,15 @@ const MIN_TIME_LEFT: Duration = Duration::from_secs(60);
 /// The correction of a conntrack entry that contradicts the desired state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Repair {
-    /// Remove the entry. The client's next packet passes the rules again.
+    /// Remove the conntrack entry, so that the client's next packet passes the NAT rules again.
     Remove,
-    /// Restart the entry's timeout.
+    /// Restart the conntrack entry's timeout.
     Renew,
 }
 
 impl DesiredState {
-    /// The frontends whose VIP this node holds. Only the holder may end connections, because
-    /// another node may be unable to reach a backend that works.
+    /// The frontends (VIP and port of a service) whose VIP this node holds. Only the holder may end
+    /// connections, because another node may be unable to reach a backend that works.
     pub(super) fn held_frontends(&self) -> impl Iterator<Item = &Frontend> {
         self.frontends
             .iter()
@@ -61,12 +61,16 @@ impl DesiredState {
             return (is_opening && (*frontend)?.usable_backends().next().is_some())
                 .then_some(Repair::Remove);
         }
+        // This node doesn't hold the VIP, so the entry is a replica. It only has to stay until a
+        // takeover.
         let Some(frontend) = frontend else {
             return entry
                 .time_left
                 .filter(|left| *left < MIN_TIME_LEFT)
                 .map(|_| Repair::Renew);
         };
+        // The backend hasn't replied and gets no new connections any more. Without the entry, the
+        // client's next SYN gets another backend.
         if is_opening && !entry.is_replied && !frontend.backends.contains(&entry.destination) {
             return Some(Repair::Remove);
         }

@@ -124,9 +124,10 @@ impl Packet<'_> {
 /// A firewall chain that drops, or may drop, the forwarded packets to some backends.
 #[derive(Debug)]
 pub struct Obstruction<'a> {
-    /// The chain that is in the way.
+    /// The forward chain of the host's firewall that drops, or may drop, the packets.
     pub chain: &'a DroppingChain,
-    /// The worst result among the affected backends.
+    /// Whether the chain certainly or only possibly drops the packets: the worst result among the
+    /// affected backends.
     pub admission: Admission,
 }
 
@@ -216,7 +217,8 @@ impl ForwardFirewall {
     }
 }
 
-/// The result of each chain for a client on the interface `input`, and a backend on `output`.
+/// For each firewall chain, whether it admits both the request and the reply between a client on
+/// the interface `input` and a backend on `output`.
 fn judge(
     chains: &[DroppingChain],
     input: Option<&str>,

@@ -9,8 +9,9 @@ use chinthe_core::timing::SLOWEST;
 
 use super::protocol::{Connection, DesiredState};
 
-/// Fails with a message for the operator if the configuration doesn't name a part of the desired
-/// state.
+/// Checks the daemon's desired state against `scope`, which is what the launcher's copy of the
+/// configuration allows. Fails with a message for the operator if an interface, a frontend, a
+/// backend or the lease time exceeds it.
 pub(super) fn check(scope: &Scope, desired: &DesiredState) -> Result<(), String> {
     if desired.longest_lease > SLOWEST.longest_lease() {
         return Err("no configuration has such long leases".into());

@@ -87,7 +87,8 @@ pub fn fuzz(bytes: &[u8]) {
 pub struct Forwarder(Channel);
 
 impl Forwarder {
-    /// Starts a forwarder process. Without an `owner` it installs no spare nftables table.
+    /// Starts a forwarder process. `owner` is the socket for its spare nftables table, the copy of
+    /// its rules that survives `nft flush ruleset`. Without one there is no such copy.
     pub fn start(launcher: &Launcher, owner: Option<&SpareOwner>) -> io::Result<Self> {
         let (channel, socket) = Channel::pair()?;
         if let Some(SpareOwner(owner)) = owner {

@@ -27,8 +27,8 @@ const GATHERING_TIME: Duration = Duration::from_millis(5);
 const SHORT_SLEEP: Duration = Duration::from_millis(5);
 /// The poll timeout while the forwarder is idle.
 const LONG_SLEEP: Duration = Duration::from_millis(100);
-/// How many conntrack changes from the backlog are sent to the kernel in one round. The replication
-/// of new connections waits meanwhile.
+/// How many queued conntrack changes (the backlog after a flush or a takeover) go to the kernel in
+/// one iteration of the forwarder's loop. The replication of new connections waits meanwhile.
 const BACKLOG_PER_ROUND: usize = 1000;
 
 /// Runs the process until the daemon closes `socket`.
@@ -54,10 +54,12 @@ pub(super) fn main(
 
 struct ForwarderProcess {
     channel: Channel,
-    /// The channel on which the launcher sends the new scope after each reload.
+    /// The channel on which the launcher sends the new scope after each reload: the interfaces,
+    /// services and backends that the configuration allows.
     launcher: Channel,
     scope: Scope,
-    /// Why the daemon's latest desired state was refused: it names something outside the scope.
+    /// Why the daemon's latest desired state was refused: it names something that the launcher's
+    /// copy of the configuration doesn't allow.
     refusal: Option<Missing>,
     conntrack: Conntrack,
     rules: Rules,
@@ -104,9 +106,10 @@ impl ForwarderProcess {
         }
     }
 
-    /// After the daemon's death, waits for the longest lease and then removes the rules. Until the
-    /// VIPs have left this node, the kernel would reset the connections without the rules. Returns
-    /// early if another process, such as the next forwarder, changes the table.
+    /// After the daemon's death, waits for the longest lifetime of the VIPs' addresses, and then
+    /// removes the NAT rules. Until the VIPs have left this node, the kernel would reset the
+    /// connections without the rules. Returns early if another process, such as the next forwarder,
+    /// changes the table.
     fn clean_up_after_lease(mut self) -> io::Result<()> {
         let end = Instant::now() + self.reconciler.desired.longest_lease;
         while let Some(left) = end.checked_duration_since(Instant::now()) {
@@ -118,7 +121,8 @@ impl ForwarderProcess {
         self.clean_up()
     }
 
-    /// Removes the rules and the connections from the kernel.
+    /// Removes the forwarder's NAT rules and the conntrack entries of its connections from the
+    /// kernel.
     fn clean_up(mut self) -> io::Result<()> {
         self.rules.remove(&self.reconciler.desired)?;
         self.reconciler.replica.remove_all();
@@ -253,7 +257,8 @@ impl ForwarderProcess {
         self.conntrack.send_some_removals()
     }
 
-    /// Sends the pending conntrack changes to the kernel, and up to `count` changes of the backlog.
+    /// Sends the pending conntrack changes to the kernel, and up to `count` of the bulk changes
+    /// that a flush or a takeover has queued.
     fn change_kernel(&mut self, count: usize) -> io::Result<()> {
         for changes in self.reconciler.take_changes(count).chunks(MAX_CHANGES) {
             let refused = self.conntrack.apply(changes)?;
@@ -271,7 +276,7 @@ impl ForwarderProcess {
             self.read_events()?;
             for changes in self.reconciler.resolve_port_conflicts().chunks(MAX_CHANGES) {
                 // Even this can be refused, because a packet can create another entry between the
-                // removal and the addition. The next round tries again.
+                // removal and the addition. The next iteration tries again.
                 let refused = self.conntrack.apply(changes.as_flattened())?;
                 self.reconciler.port_conflicts.extend(refused);
             }

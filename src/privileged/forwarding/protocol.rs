@@ -9,12 +9,13 @@ use serde::{Deserialize, Serialize};
 use crate::netlink::forward_rules::DroppingChain;
 use chinthe_core::Transfers;
 
-/// What the forwarder has to do.
+/// The state that the daemon orders from the forwarder process: the services that the kernel
+/// forwards, the VIPs that this node holds, and the peers for replication.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredState {
-    /// The number of the daemon in its network namespace.
+    /// The instance number, which distinguishes several daemons in one network namespace.
     pub instance: u8,
-    /// Where clients connect.
+    /// The VIPs and ports of the services that the kernel forwards, each with its backends.
     pub frontends: Vec<Frontend>,
     /// The interfaces of the VIPs.
     pub interfaces: BTreeSet<String>,
@@ -30,7 +31,7 @@ pub struct DesiredState {
 /// An address of a VIP with the port of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Frontend {
-    /// Where clients connect.
+    /// The VIP and port to which clients connect.
     pub address: SocketAddr,
     /// The round-robin cycle of the backends for new connections. A backend with twice the weight
     /// of another occurs twice as often.
@@ -83,10 +84,10 @@ pub enum Order {
         /// Encoded [`Message`]s.
         message: Vec<u8>,
     },
-    /// Remove the rules and end. The VIPs have left this node.
+    /// Remove the NAT rules and end the forwarder process. The VIPs have left this node.
     Stop,
-    /// Use the attached socket of the [`SpareOwner`](crate::guard::SpareOwner) for the spare
-    /// nftables table.
+    /// Use the attached socket of the [`SpareOwner`](crate::guard::SpareOwner) to write the spare
+    /// nftables table, the copy of the rules that survives `nft flush ruleset`.
     UseSpareOwner,
 }
 
@@ -117,11 +118,13 @@ pub struct ForwarderState {
     pub missing: Option<Missing>,
     /// Why the forwarder keeps more privileges than it needs.
     pub unconfined: Option<String>,
-    /// A frontend with connections that a NAT rule of another program has translated.
+    /// The address of a forwarded service whose connections another program's NAT rule has
+    /// translated in place of the forwarder's. No other node can continue such connections.
     pub overridden: Option<SocketAddr>,
-    /// The state of the bulk syncs between this node and its peers.
+    /// The state of the bulk syncs, in which this node and its peers send each other all their
+    /// connections.
     pub transfers: Transfers,
-    /// The time until the slowest peer confirms a change.
+    /// The replication delay: the time until the slowest peer confirms a change of a connection.
     pub delay: Duration,
     /// How many changes of connections a peer has not confirmed yet. If this node died now, these
     /// connections would end.
@@ -135,12 +138,12 @@ pub struct ForwarderState {
 pub struct Missing {
     /// Why the kernel does not forward.
     pub reason: String,
-    /// What an operator can do.
+    /// Advice on what an operator can do to make the kernel forward.
     pub hint: String,
 }
 
 impl Missing {
-    /// The reason that is shown until the forwarder's first report.
+    /// The reason for not forwarding that the status shows until the forwarder's first report.
     pub fn starting() -> Self {
         Self {
             reason: "the forwarder has just started".into(),
@@ -149,10 +152,10 @@ impl Missing {
     }
 }
 
-/// The connections from one frontend to one backend.
+/// The numbers of open and of new connections from one frontend (VIP and port) to one backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Count {
-    /// Where the clients connect.
+    /// The VIP and port to which the clients connect.
     pub frontend: SocketAddr,
     /// The backend to which the kernel sends the connections.
     pub backend: SocketAddr,
@@ -233,32 +236,33 @@ pub enum ConnectionChange {
 /// A message between forwarders. `stream.rs` describes their order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Begin a stream.
+    /// The recipient of the changes asks the sender to begin a replication stream, starting with a
+    /// bulk sync of all connections.
     Start {
-        /// The recipient of the changes asks the sender to begin a stream, starting with a bulk
-        /// sync.
+        /// The id of the new replication stream, which the recipient of the changes chooses.
         stream: u64,
     },
     /// The recipient of the changes confirms the messages that have arrived.
     Next {
         /// The id from `Start`.
         stream: u64,
-        /// All messages with a lower number have arrived.
+        /// The number of the next expected message of the stream: all messages with a lower number
+        /// have arrived.
         number: u64,
     },
     /// The sender's reply to a `Next` for a stream that it doesn't have, for example after a
     /// restart.
     Unknown {
-        /// The id from `Next`.
+        /// The id of the replication stream that the sender doesn't have, as given in `Next`.
         stream: u64,
     },
     /// One numbered message of a stream, with changes of connections.
     Changes {
         /// The id from `Start`.
         stream: u64,
-        /// The position in the stream, from 0.
+        /// The sequence number of this message in the replication stream, from 0.
         number: u64,
-        /// The changes, in the order in which they happened.
+        /// The changes of connections, in the order in which they happened.
         changes: Vec<ConnectionChange>,
     },
 }

@@ -4,8 +4,8 @@
 //! everything, so from time to time a *comparison* checks a dump of all entries against the replica
 //! and the [`expected`](super::expected) entries.
 //!
-//! The *backlog* is the work that the replica spreads over several rounds, such as the entries of a
-//! flush.
+//! The *backlog* is the work that the replica spreads over several iterations of the forwarder's
+//! loop, such as the entries of a flush.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -35,15 +35,16 @@ pub(super) struct Reconciler {
     pub(super) replica: Replica,
     /// The daemon's desired state. Change it only with [`set_desired`](Self::set_desired).
     pub(super) desired: DesiredState,
-    /// The addresses of this host at the last order or comparison.
+    /// The addresses of this host's interfaces, as read at the daemon's last order or the last
+    /// conntrack dump.
     own_addresses: BTreeSet<IpAddr>,
     compare_at: Instant,
-    /// The earlier time of the next comparison, which applies if events were lost or entries were
-    /// deleted.
+    /// When the next comparison with a conntrack dump is due if events were lost or entries were
+    /// deleted. That is usually earlier than `compare_at`.
     urgent_compare_at: Instant,
     pub(super) findings: Findings,
     /// A frontend whose connections another program's NAT rule had translated at the last
-    /// comparison.
+    /// comparison with a conntrack dump.
     overridden: Option<SocketAddr>,
     /// The kernel may have entries of closed connections through a VIP that this node does not hold
     /// any more.
@@ -53,7 +54,8 @@ pub(super) struct Reconciler {
     pub(super) port_conflicts: Vec<Connection>,
 }
 
-/// What conntrack has shown since the last comparison with a dump.
+/// The irregularities that have been seen in conntrack since the last comparison with a dump, such
+/// as lost events or deleted entries.
 #[derive(Default)]
 pub(super) struct Findings {
     /// The kernel has dropped conntrack events because the socket's buffer was full.
@@ -72,7 +74,7 @@ pub(super) struct Findings {
 pub(super) struct Comparison {
     began: Instant,
     findings: Findings,
-    /// The open connections that the dump lacks.
+    /// The connections that the forwarder has as open, but that the conntrack dump lacks.
     missing: Vec<Connection>,
 }
 
@@ -96,8 +98,8 @@ impl Reconciler {
         self.findings.overridden.or(self.overridden)
     }
 
-    /// Replaces the desired state. Returns whether a comparison has to follow at once, because the
-    /// kernel may have connections through a new frontend.
+    /// Replaces the desired state. Returns whether a comparison with a conntrack dump has to follow
+    /// at once, because the kernel may have connections through a new frontend.
     pub(super) fn set_desired(
         &mut self,
         desired: DesiredState,
@@ -123,7 +125,7 @@ impl Reconciler {
     }
 
     /// Handles a message of another node's forwarder. The daemon could have forged it, so new
-    /// connections count only within the `scope`.
+    /// connections count only if the configuration (`scope`) allows them.
     pub(super) fn handle_message(
         &mut self,
         from: IpAddr,
@@ -168,9 +170,9 @@ impl Reconciler {
             && (now >= self.compare_at || is_urgent && now >= self.urgent_compare_at)
     }
 
-    /// Decides on the repairs for the entries of a dump. The caller then handles the waiting
-    /// events, which may explain why an entry is missing, and [finishes](Self::finish_comparison)
-    /// the comparison.
+    /// Queues the repairs for the entries of a conntrack dump that contradict the desired state.
+    /// The caller then handles the waiting events, which may explain why an entry is missing, and
+    /// [finishes](Self::finish_comparison) the comparison.
     pub(super) fn begin_comparison(
         &mut self,
         dump: &[ConntrackEntry],
@@ -216,7 +218,8 @@ impl Reconciler {
         }
     }
 
-    /// Handles the missing entries whose events are lost, and schedules the next comparison.
+    /// Finishes a comparison with a conntrack dump: treats the open connections that the dump
+    /// lacked as expired or deleted, and schedules the next comparison.
     pub(super) fn finish_comparison(&mut self, comparison: Comparison, now: Instant) {
         let Comparison {
             began,
@@ -251,7 +254,8 @@ impl Reconciler {
             && self.replica.is_held_elsewhere(connection)
     }
 
-    /// Takes the pending conntrack changes, and up to `count` changes of the backlog.
+    /// Takes the pending conntrack changes, and up to `count` of the bulk changes that a flush or a
+    /// takeover has queued.
     pub(super) fn take_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = self.replica.take_kernel_changes(count);
         changes.retain(|change| match change {

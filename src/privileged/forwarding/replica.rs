@@ -55,7 +55,7 @@ pub struct Replica {
     /// other nodes' connections.
     counts: BTreeMap<(SocketAddr, SocketAddr), Count>,
     peers: BTreeMap<IpAddr, Peer>,
-    /// Where clients connect to the services that the kernel forwards.
+    /// The VIPs and ports of the services that the kernel forwards.
     frontends: BTreeSet<SocketAddr>,
     /// The addresses of the VIPs that this node holds.
     held: BTreeSet<IpAddr>,
@@ -70,8 +70,8 @@ pub struct Replica {
     /// This node is still receiving its first bulk sync from a holder. If it has to take a VIP now,
     /// the other nodes know connections that it doesn't.
     lacks_connections: bool,
-    /// The first conntrack dump has been read. The connections in that dump don't count as begun,
-    /// because an earlier forwarder has counted them.
+    /// The first conntrack dump has been read. The connections in that dump don't count as new in
+    /// the statistics, because an earlier forwarder has counted them.
     has_dump: bool,
     recovery: Option<Recovery>,
     /// A counter that rises whenever a bulk sync makes progress, so that the core can tell a slow
@@ -97,7 +97,7 @@ struct Recovery {
     ended: HashSet<Key>,
 }
 
-/// An open connection.
+/// An open connection in the forwarder's table, with its replication state.
 #[derive(Clone, Copy)]
 struct Known {
     connection: Connection,
@@ -105,10 +105,11 @@ struct Known {
     began: Option<Instant>,
     /// The connection has not been sent to the other nodes yet.
     is_young: bool,
-    /// The forwarder has restarted the entry's timeout, as the connection's holder or former
-    /// holder.
+    /// The forwarder has restarted the timeout of the connection's conntrack entry, while this node
+    /// held or had just held the connection's VIP.
     is_renewed: bool,
-    /// The end of the last long timeout that a dump has shown for a moved connection.
+    /// For a connection whose VIP has moved between nodes: when its conntrack entry expires, by the
+    /// last dump that showed more than `SHORT_TIMEOUT` left.
     expires_at: Option<Instant>,
 }
 
@@ -160,9 +161,10 @@ impl Replica {
         }
     }
 
-    /// Sets where clients connect. Returns whether that has changed: the kernel may have
-    /// connections that are not known yet. Connections through a removed frontend stay in the
-    /// holder's kernel until they end, but the other nodes forget them.
+    /// Sets the frontends: the VIPs and ports of the forwarded services. Returns whether they have
+    /// changed, in which case the kernel may have connections that are not known yet. Connections
+    /// through a removed frontend stay in the holder's kernel until they end, but the other nodes
+    /// forget them.
     pub fn set_frontends(&mut self, frontends: BTreeSet<SocketAddr>) -> bool {
         if frontends == self.frontends {
             return false;
@@ -192,6 +194,7 @@ impl Replica {
             self.taken_at = Some(now);
             self.bulk_sync_at = Some(now + RESYNC_DELAY);
         }
+        // This node releases a VIP, and the next holder also needs the newest connections.
         if !self.held.is_subset(held) {
             self.send_young(now);
         }
@@ -254,7 +257,7 @@ impl Replica {
     }
 
     /// Whether the next conntrack dump has to include ended connections. Only a holder's first dump
-    /// does, so that the recovery doesn't restore them.
+    /// does, so that they are not restored from the peers' replicas.
     pub(super) fn needs_ended(&self) -> bool {
         !self.has_dump && !self.held.is_empty()
     }
@@ -291,7 +294,7 @@ impl Replica {
             .collect()
     }
 
-    /// Whether this connection is open.
+    /// Whether the table has exactly this connection as open, with the same backend and SNAT port.
     pub(super) fn has(&self, connection: &Connection) -> bool {
         self.open
             .get(&connection.key())
@@ -337,7 +340,8 @@ impl Replica {
     }
 
     /// Stores a connection from this node's kernel, unless it is known already, and schedules its
-    /// replication. With `is_new` it counts as begun, because no node has counted it yet.
+    /// replication. With `is_new` it counts as a new connection in the statistics, because no node
+    /// has counted it yet.
     fn begin(&mut self, known: Known, is_new: bool) {
         let connection = known.connection;
         let key = connection.key();
@@ -356,7 +360,8 @@ impl Replica {
         }
     }
 
-    /// Replicates the young connections that began at or before `until`.
+    /// Sends the connections to the peers that are not replicated yet and began at or before
+    /// `until`.
     fn send_young(&mut self, until: Instant) {
         while let Some((began, key)) = self
             .young
@@ -378,6 +383,8 @@ impl Replica {
     }
 
     fn send_connection(&mut self, connection: Connection) {
+        // Without the VIP this node's entry misses packets, so it has to accept any sequence
+        // number.
         if !self.holds(connection.key()) {
             self.moved.push_back(connection.key());
         }
@@ -576,8 +583,8 @@ impl Replica {
         messages
     }
 
-    /// Takes the conntrack changes that have come up since the last call, and up to `count` changes
-    /// of the backlog.
+    /// Takes the conntrack changes that have come up since the last call, and up to `count` of the
+    /// bulk changes that a flush or a takeover has queued.
     pub fn take_kernel_changes(&mut self, count: usize) -> Vec<KernelChange> {
         let mut changes = std::mem::take(&mut self.kernel_changes);
         let missing = std::iter::from_fn(|| self.missing.pop_front()).map(KernelChange::Add);
@@ -629,7 +636,7 @@ impl Replica {
         }
     }
 
-    /// The time until the slowest peer confirms a change.
+    /// The replication delay: the time until the slowest peer confirms a change of a connection.
     pub(super) fn delay(&self, now: Instant) -> Duration {
         self.streams()
             .map(|stream| stream.delay(now))
@@ -663,7 +670,7 @@ impl Replica {
         self.counts.values().copied().collect()
     }
 
-    /// Resets the numbers of begun connections after the daemon has got the
+    /// Sets the counters of new connections to zero, after the daemon has got the
     /// [`counts`](Self::counts). Backends without open connections are dropped, because a DNS name
     /// can keep resolving to new addresses.
     pub(super) fn restart_counts(&mut self) {
@@ -684,13 +691,15 @@ impl Replica {
         Some(known)
     }
 
-    /// Removes an entry from the kernel, and ends its connection on all nodes.
+    /// Removes a connection's conntrack entry from the kernel, and ends the connection on all
+    /// nodes.
     pub(super) fn end(&mut self, key: Key) {
         self.remove_entry(key);
         self.close_everywhere(key);
     }
 
-    /// Removes an entry only from this node's kernel.
+    /// Removes a conntrack entry from this node's kernel, without ending the connection on other
+    /// nodes.
     pub(super) fn remove_entry(&mut self, key: Key) {
         self.kernel_changes.push(KernelChange::Remove(key));
     }
@@ -704,7 +713,8 @@ impl Replica {
         }
     }
 
-    /// On the holder, corrects the timeout of a moved connection's entry from a dump.
+    /// On the holder, corrects the timeout of a dumped conntrack entry whose VIP has moved between
+    /// nodes.
     ///
     /// Such an entry lets packets outside its window pass, but doesn't record them. If the last
     /// recorded packet has caused the [`SHORT_TIMEOUT`], each later one does so, too.
@@ -885,8 +895,8 @@ mod tests {
             self.exchange(500);
         }
 
-        fn exchange(&mut self, rounds: usize) {
-            for _ in 0..rounds {
+        fn exchange(&mut self, count: usize) {
+            for _ in 0..count {
                 self.now += Duration::from_millis(5);
                 let mut messages = Vec::new();
                 for (from, node) in &mut self.nodes {

@@ -17,7 +17,8 @@ const FIREWALL_INTERVAL: Duration = Duration::from_secs(2);
 /// What the forwarder has last reported to the daemon, and when the next reports are due.
 pub(super) struct Reporter {
     unconfined: Option<String>,
-    /// The last [`ForwarderReport::Firewall`].
+    /// The dropping forward chains of the host's firewall, as last sent in a
+    /// [`ForwarderReport::Firewall`].
     firewall: Option<Vec<DroppingChain>>,
     read_firewall_at: Instant,
     last_state: Option<(ForwarderState, Instant)>,

@@ -19,7 +19,9 @@ use super::table::{self, FAMILY, LONGEST_RETRANSMISSION};
 /// install missing rules.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The shortest time between two transactions for stray segments, which any stranger can send.
+/// The shortest time between two nftables transactions that handle packets of unknown connections.
+/// The limit exists because any stranger can send such packets, and each transaction disturbs other
+/// programs that read the ruleset.
 const TRANSACTION_INTERVAL: Duration = Duration::from_secs(10);
 
 const MAIN: Group = Group::Main(Part::Forwarding);
@@ -28,10 +30,11 @@ const SPARE: Group = Group::Spare(Part::Forwarding);
 /// Installs the forwarder's nftables rules, and checks whether the kernel forwards.
 pub(super) struct Rules {
     pub(super) keeper: Keeper,
-    /// A copy of the keeper's socket for events.
+    /// A duplicate of the keeper's socket for nftables events, on which the forwarder's loop waits.
     changes: OwnedFd,
     check_at: Instant,
-    /// When [`reset_lost`](Self::reset_lost) may next use a transaction.
+    /// The earliest time at which [`reset_lost_connections`](Self::reset_lost_connections) may use
+    /// another nftables transaction.
     transaction_at: Instant,
     /// Why the kernel does not forward; `None` if it does.
     pub(super) missing: Option<Missing>,
@@ -51,7 +54,8 @@ impl Rules {
         })
     }
 
-    /// Replaces the rules in the main table and in the spare table.
+    /// Replaces the forwarder's NAT rules, in the main nftables table and in its spare copy that
+    /// survives `nft flush ruleset`.
     pub(super) fn install(&mut self, desired: &DesiredState) {
         self.keeper
             .set_with_spare(Part::Forwarding, &table_name(desired), |name| {
@@ -90,8 +94,9 @@ impl Rules {
         is_due
     }
 
-    /// Reads the connections whose packets have fitted no conntrack entry. The next packet of each
-    /// one that `is_lost` gets a reset.
+    /// Reads from the nftables sets `unknown4` and `unknown6` the connections whose packets have
+    /// fitted no conntrack entry. If `is_lost` is true for one, the rules reply to its next packet
+    /// with a TCP reset.
     ///
     /// The rules can't decide that alone: after `conntrack -F` no packet fits an entry.
     pub(super) fn reset_lost(
@@ -168,9 +173,10 @@ impl AsFd for Rules {
     }
 }
 
-/// Passes the verdict on an unknown connection to the rules, without the transaction that would
-/// [disturb other programs](crate::netlink::renewal). It is an empty datagram with the
-/// connection's addresses and ports. That fails if the client's port is privileged or in use here.
+/// Passes to the nftables rules whether a connection without a conntrack entry is lost and gets a
+/// reset. It sends an empty datagram with the connection's addresses and ports, and the verdict as
+/// its `mark`. That avoids a transaction, which would [disturb other
+/// programs](crate::netlink::renewal). It fails if the client's port is privileged or in use here.
 fn send_verdict(key: Key, mark: u32) -> io::Result<()> {
     let socket = Socket::new(
         Domain::for_address(key.client),

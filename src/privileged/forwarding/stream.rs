@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 
 use super::protocol::{ConnectionChange, Message};
 
-/// The number of changes per message. A message fits into an Ethernet frame.
+/// The maximum number of connection changes in one replication message, so that it fits into an
+/// Ethernet frame.
 const MAX_CHANGES: usize = 18;
 /// The send window: how many messages can be unconfirmed at the same time.
 const WINDOW: u64 = 64;
@@ -30,16 +31,17 @@ const REPEAT_AFTER: Duration = Duration::from_millis(10);
 /// A peer doesn't count as up to date while a message to it has been unconfirmed for longer than
 /// this.
 const MAX_DELAY: Duration = Duration::from_millis(100);
-/// How often the recipient repeats its last message while nothing arrives.
+/// How often the recipient of a replication stream repeats its last `Start` or `Next` while nothing
+/// arrives.
 const CONFIRM_INTERVAL: Duration = Duration::from_millis(250);
-/// A stream with more waiting changes than this, beside those of the bulk sync, [is too
-/// long](Outgoing::is_too_long).
+/// The maximum number of unsent changes in a replication stream, beside those of the bulk sync.
+/// With more, the recipient [is too far behind](Outgoing::is_recipient_too_far_behind).
 const MAX_WAITING: usize = 1_000_000;
 
 /// The sending end of a replication stream.
 pub(super) struct Outgoing {
     pub(super) stream: u64,
-    /// The number of the next new message.
+    /// The sequence number that the stream's next new message gets.
     next: u64,
     waiting: VecDeque<ConnectionChange>,
     max_waiting: usize,
@@ -77,14 +79,14 @@ impl Outgoing {
         self.max_waiting = changes.len() + MAX_WAITING;
     }
 
-    /// The recipient is so far behind that the sender has to drop the stream. The recipient then
-    /// starts another.
+    /// Whether the recipient is so far behind that the sender has to drop the replication stream.
+    /// The recipient then starts another.
     pub(super) fn is_too_long(&self) -> bool {
         self.waiting.len() > self.max_waiting
     }
 
-    /// The recipient has all messages before `number`. Returns whether a bulk sync has made
-    /// progress.
+    /// Handles the recipient's confirmation that it has all messages before `number`. Returns
+    /// whether a bulk sync has made progress.
     pub(super) fn confirm(&mut self, number: u64, now: Instant) -> bool {
         let before = self.bulk_sync_left;
         let unconfirmed = self.sent.split_off(&number);

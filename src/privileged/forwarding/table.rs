@@ -39,9 +39,9 @@
 //! # Reloads of the firewall
 //!
 //! The kernel translates addresses only while a table has a chain for that. So a [spare
-//! table](TableName::spare) keeps all connections during a reload of the host's firewall, and sends
-//! new ones to the backends. It has the same chains, because a script that reloads the firewall
-//! often flushes conntrack, too.
+//! table](TableName::spare_table_name) keeps all connections during a reload of the host's
+//! firewall, and sends new ones to the backends. It has the same chains, because a script that
+//! reloads the firewall often flushes conntrack, too.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -61,10 +61,12 @@ use super::protocol::Frontend;
 /// The family `inet` lets one table handle both IPv4 and IPv6.
 pub(super) const FAMILY: Family = Family::Inet;
 
-/// The bits of the conntrack mark for a path check of this node's own address. With [`ENDED`] it is
-/// never counted or replicated.
+/// The bits of the conntrack mark for a path check that another node sends to this node's own
+/// address, to test its forwarding. They include [`ENDED`], so such a connection is never counted
+/// or replicated.
 const NODE_CHECK: u32 = ENDED | 1 << 28;
-/// Among how many backends such checks alternate.
+/// The maximum number of backends among which the path checks of this node's own address alternate.
+/// Other nodes send these checks to test whether this node forwards.
 const CHECKED_BACKENDS: usize = 16;
 
 /// Bits of [`Ct::Events`], which select the conntrack events of a connection. Each event costs
@@ -84,13 +86,14 @@ const TCP_HEADERS: [u8; 2] = [20, 32];
 /// The offsets of the data offset field and of the checksum in the TCP header, in bytes.
 const TCP_DATA_OFFSET: u32 = 12;
 const TCP_CHECKSUM: u32 = 16;
-/// Values of [`Ct::Direction`].
+/// The values of [`Ct::Direction`] for a packet from the client, and for one from the backend.
 const FROM_CLIENT: [u8; 1] = [0];
 const FROM_BACKEND: [u8; 1] = [1];
-/// Bits of [`Ct::State`].
+/// The bits of [`Ct::State`] for a packet that begins a connection, and for one that conntrack
+/// finds invalid.
 const NEW: u32 = 1 << 3;
 const INVALID: u32 = 1;
-/// A bit of [`Ct::Status`].
+/// The bit of [`Ct::Status`] for a connection with DNAT.
 const IPS_DST_NAT: u32 = 1 << 5;
 
 const RESET_PORTS: &str = "reset_ports";
@@ -101,10 +104,12 @@ const RESET_PORT_LIFETIME: Duration = Duration::from_secs(10);
 /// The longest time between two packets of a client that waits for an acknowledgement: TCP's
 /// longest retransmission timeout on Linux.
 pub(super) const LONGEST_RETRANSMISSION: Duration = Duration::from_secs(120);
-/// The size of the sets `unknown4` and `unknown6`. A stranger can fill them, and the forwarder
-/// reads them twice a second. The kernel frees the places of expired elements only once a second.
+/// The size of the nftables sets `unknown4` and `unknown6`, which have the connections whose
+/// packets have fitted no conntrack entry. A stranger can fill them, and the forwarder reads them
+/// twice a second. The kernel frees the places of expired elements only once a second.
 const MAX_UNKNOWN: u32 = 2048;
-/// The size of the sets `lost4` and `lost6`: more than `MAX_UNKNOWN` for each second of
+/// The size of the nftables sets `lost4` and `lost6`, which have the connections that no node has
+/// and that get a reset. It is more than `MAX_UNKNOWN` for each second of
 /// [`LONGEST_RETRANSMISSION`].
 const MAX_LOST: u32 = 1 << 18;
 
@@ -117,8 +122,8 @@ const AFTER_CONNTRACK: i32 = -150;
 /// How many routers a path check may pass between two nodes, and still be recognized by its TTL.
 const MAX_HOPS: u8 = 7;
 
-/// Builds the batch that replaces the rules of a table. Existing connections are not affected. `nft
-/// list table inet NAME` shows the rules.
+/// Builds the batch that replaces the forwarder's NAT rules in the nftables table `table`. Existing
+/// connections are not affected. `nft list table inet NAME` shows the rules.
 pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     let mut batch = Batch::rewrite(
         FAMILY,
@@ -209,13 +214,16 @@ pub(super) fn install(table: &TableName, frontends: &[Frontend]) -> Batch {
     batch
 }
 
-/// The packet mark of the datagram with which the forwarder takes a connection out of the set
-/// `unknown`. With `is_lost` the datagram also puts it into the set `lost`.
+/// The packet mark of the datagram with which the forwarder takes a connection out of the nftables
+/// set `unknown`, which has connections without a conntrack entry. With `is_lost` the datagram also
+/// puts it into the set `lost`, so that its next packet gets a reset.
 pub(super) fn verdict_mark(table: &TableName, is_lost: bool) -> u32 {
     u32::from_be_bytes(table.id(FAMILY)) ^ u32::from(is_lost)
 }
 
-/// Adds the rules for the datagrams with a [`verdict_mark`]. Setting a mark needs privileges.
+/// Adds the rules that update the nftables sets `unknown` and `lost` when the forwarder sends a
+/// datagram with a [`lost_verdict_packet_mark`]. Other users can't forge one, because setting a
+/// mark needs privileges.
 fn add_verdict_rules(batch: &mut Batch, table: &TableName) {
     let marked =
         |rule: Rule, is_lost| rule.meta_is(Meta::Mark, &verdict_mark(table, is_lost).to_ne_bytes());
@@ -321,7 +329,7 @@ pub(super) fn add_node_checks(
     );
 }
 
-/// The elements of a map from the number of a turn to its backend.
+/// The elements of an nftables map from each value of a round-robin counter to its backend.
 fn turns(backends: impl Iterator<Item = SocketAddr>) -> Vec<Attributes> {
     (0u32..)
         .zip(backends)
@@ -329,7 +337,7 @@ fn turns(backends: impl Iterator<Item = SocketAddr>) -> Vec<Attributes> {
         .collect()
 }
 
-/// The rules that some kernels refuse, to be added after those of [`install`].
+/// The rules that some kernels refuse, to be added after those of [`build_nat_table`].
 ///
 /// * Without the first batch, a client whose source port the backend still uses waits until that
 ///   port is free. Some kernels forbid these rules in a user namespace.

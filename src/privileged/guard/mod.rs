@@ -98,12 +98,13 @@ pub struct Guard {
 /// Why the daemon has no working guard.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
-    /// The guard can't work on this machine. It has changed nothing.
+    /// The guard process has refused to start, because it can't work on this machine. It has
+    /// changed nothing.
     #[error("{error}")]
     Refused {
-        /// What failed, and why.
+        /// The message that says what has failed at the guard's start, and why.
         error: String,
-        /// The next step for the operator.
+        /// Advice on what the operator can do about the error.
         hint: String,
     },
     /// The guard process has ended.
@@ -150,7 +151,7 @@ impl Guard {
         }
     }
 
-    /// Sends the orders that [`add`](Self::add) has queued.
+    /// Sends the orders that [`queue_order`](Self::queue_order) has queued.
     pub fn send_orders(&self) -> Result<(), GuardError> {
         self.channel.flush().map_err(lost)
     }

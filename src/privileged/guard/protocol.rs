@@ -20,7 +20,7 @@ use chinthe_wire::seal::Sealer;
 pub struct GuardConfig {
     /// The VIPs of this node.
     pub vips: Vec<GuardVip>,
-    /// The routes that come and go with the VIPs.
+    /// The configured routes that the guard adds and removes together with their VIP.
     pub routes: Vec<(VipId, Route)>,
     /// Routes that the previous guard may have added, and that the configuration no longer has.
     /// This guard removes them.
@@ -32,15 +32,18 @@ pub struct GuardConfig {
     pub shared_ports: Vec<SharedPort>,
     /// The ports whose clients are spread over the nodes.
     pub spread_ports: Vec<ServedPorts>,
-    /// The ports at which this node accepts clients of a hidden VIP.
+    /// The ports at which this node accepts new clients of a VIP whose address it has without
+    /// holding the VIP.
     pub served_ports: Vec<ServedPorts>,
     /// The node's own address: the source of ARP probes and resignations.
     pub address: IpAddr,
-    /// The number of the daemon in its network namespace.
+    /// The instance number, which distinguishes several daemons in one network namespace.
     pub instance: u8,
-    /// How long the fence stays open after a beacon, and how long leases and rules last.
+    /// The times that limit a hung node: how long the fence lets a VIP's packets pass after a
+    /// multicast advertisement, and how long addresses and nftables rules last without a renewal.
     pub timing: Timing,
-    /// Seals the resignations that the guard sends when the daemon is dead.
+    /// Encrypts and authenticates the resignations, with which the guard gives up the VIPs when the
+    /// daemon is dead.
     pub sealer: Sealer,
 }
 
@@ -80,11 +83,14 @@ impl GuardConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "orders are encoded one by one")]
 pub enum Order {
-    /// The first order. The guard answers `Started` or `Refused`.
+    /// The first order, with the guard's configuration. The guard replies with `Started` or
+    /// `Refused`.
     Start(GuardConfig),
-    /// This node's own address, and the nodes that receive the resignations of a dead daemon.
+    /// Set this node's own address, and the addresses of the other nodes. If the daemon dies, the
+    /// guard sends them the resignations that give up its VIPs.
     SetPeers(IpAddr, Vec<SocketAddr>),
-    /// Use this sealer for resignations from now on, because the secrets have changed.
+    /// The cluster's secrets have changed: use this sealer from now on to encrypt and authenticate
+    /// the guard's messages to other nodes.
     SetSealer(Sealer),
     /// The MAC addresses of the cluster's nodes, so that the guard can distinguish them from other
     /// machines on the networks.
@@ -94,20 +100,23 @@ pub enum Order {
     /// Whether a service has `forward = "kernel"`. If not, the guard removes the rules for such
     /// services.
     SetForwarding(bool),
-    /// The shares by which a VIP's new connections are spread.
+    /// Set the nodes' shares of a VIP's new connections, by which the rules spread the clients.
     SetShares(VipId, Shares),
-    /// Try to reach this machine on the VIP's network, because another node reaches it.
+    /// Try to reach the machine with this address on the VIP's network, because another node
+    /// reaches it.
     TryNeighbour(VipId, IpAddr),
     /// The id of the daemon's user, by which the guard recognizes the proxy's sockets.
     SetDaemonUser(u32),
-    /// Send a SYN-ACK to each of these clients, so that those without a connection get a reset. The
-    /// guard sends them only from a VIP that it holds, and at a limited rate.
+    /// Send a SYN-ACK to each of these clients of a dead node. Their replies cause resets, so that
+    /// they don't wait for a timeout. The guard sends the SYN-ACKs only from a VIP that it holds,
+    /// and at a limited rate.
     ResetClients(ConnectionList),
     /// Reply with `Report::Waiting`, to show that the guard doesn't hang.
     RequestHeartbeat,
     /// Reply with `Report::DroppingChains`: the chains of the host's firewall that drop packets.
     ListDroppingChains,
-    /// Whether to record the clients at `local_ports`. The reply is `Report::ServedPorts`.
+    /// Start or stop recording at which `local_ports` of the VIPs clients complete a TCP handshake.
+    /// The reply is `Report::ServedPorts`.
     WatchClients(bool),
     /// An order for one VIP.
     Vip(VipId, VipOrder),

@@ -26,7 +26,7 @@ impl KernelError {
 pub(crate) struct Reporter(pub(crate) Rc<Channel>);
 
 impl Reporter {
-    /// Adds a report to those that [`send`](Self::send) sends.
+    /// Queues a report for the daemon. [`flush_reports`](Self::flush_reports) sends it.
     pub(crate) fn add(&self, report: &Report) {
         // This fails if the daemon is dead, or hangs and has left too many reports unread. In both
         // cases its holds expire, so the error needs no handling.
@@ -51,7 +51,8 @@ impl Reporter {
         }
     }
 
-    /// Reports whether the kernel has refused the rules for a `purpose`.
+    /// Reports to the daemon that the kernel has refused the nftables rules of the feature `part`,
+    /// or without an `error` that it accepts them. `purpose` names the rules in the message.
     pub(crate) fn rejected(&self, part: Part, purpose: &str, error: Option<io::Error>) {
         let reason = error.map(|error| match error.kind() {
             // `EPERM` can't mean a missing `CAP_NET_ADMIN`, because the guard would not have

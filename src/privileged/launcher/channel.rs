@@ -22,7 +22,8 @@ use serde::de::DeserializeOwned;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The largest packet in bytes. The largest configuration fits.
+/// The largest packet between two of this program's processes, in bytes. It is large enough for the
+/// largest configuration.
 const MAX_PACKET: usize = 128 * 1024;
 /// How many unsent packets a channel queues while the other process doesn't read.
 const MAX_WAITING: usize = 16;
@@ -42,7 +43,7 @@ pub struct Channel {
     waiting: RefCell<VecDeque<Vec<u8>>>,
 }
 
-/// The result of a read.
+/// The result of a non-blocking read from the connection to another of this program's processes.
 #[derive(Debug)]
 pub enum Received<T> {
     /// The messages of a packet, and the socket that the sender attached to it.
@@ -54,14 +55,15 @@ pub enum Received<T> {
 }
 
 impl Channel {
-    /// Opens a connection: this process's end, and the socket for the other process.
+    /// Creates a connected pair of Unix sockets. Returns this process's end, and the socket for the
+    /// other process.
     pub fn pair() -> io::Result<(Self, OwnedFd)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?;
         Ok((Self::new(ours), theirs))
     }
 
-    /// Uses `socket` as this process's end.
+    /// Wraps `socket` as this process's end of a connection to another of this program's processes.
     pub fn new(socket: OwnedFd) -> Self {
         Self {
             socket,
@@ -154,7 +156,7 @@ impl Channel {
         }
     }
 
-    /// Reads the next packet.
+    /// Reads and decodes the next packet from the other process, without blocking.
     pub fn receive<T: DeserializeOwned>(&mut self) -> io::Result<Received<T>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);

@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use super::Role;
 
-/// How long a guard may need to remove the VIPs of a dead daemon.
+/// How long the launcher waits for a guard process to remove the VIPs of a dead daemon, before it
+/// kills the guard.
 const GUARD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -37,7 +38,7 @@ impl Child {
         let _ = self.id().map(|id| kill_process(id, signal));
     }
 
-    /// The exit status, if the process has ended.
+    /// Reaps the child process and returns its exit status if it has ended. Doesn't block.
     pub(super) fn collect(self) -> io::Result<Option<WaitStatus>> {
         Ok(waitpid(Some(self.id()?), WaitOptions::NOHANG)?.map(|(_, status)| status))
     }
@@ -74,8 +75,9 @@ impl Helpers {
             .retain(|(_, child)| matches!(child.collect(), Ok(None)));
     }
 
-    /// Cleans up after the daemon has ended. Kills new and old daemons, which would keep its ports,
-    /// and waits up to `GUARD_TIMEOUT` for the guards to remove its VIPs and exit. A forwarder
+    /// Cleans up after the daemon has ended. Kills the starting and the replaced daemons of an
+    /// upgrade, which would keep its ports. Then waits up to `GUARD_TIMEOUT` for the guard
+    /// processes to remove the VIPs and exit, and kills those that remain. A forwarder process
     /// exits by itself, and the next daemon need not wait for that.
     pub(super) async fn await_end(&mut self) {
         self.kill(Role::NewDaemon);

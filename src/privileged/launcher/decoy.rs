@@ -1,17 +1,20 @@
-//! The address of the decoy, which the launcher opens and the rules of the ring use.
+//! The address of the decoy: a dummy TCP listener that the launcher opens. The `tproxy` rules that
+//! pass packets of unknown connections to other nodes need it.
 
 use std::net::SocketAddr;
 
 use crate::netlink::Version;
 use chinthe_wire::spread_check;
 
-/// A TCP port on which only the decoy listens. `tproxy` looks for a packet's connection, and then
-/// for a listener. Given this port, it can't find a service's listener by mistake.
+/// The TCP port of the decoy, a dummy listener for the `tproxy` rules. No service uses this port.
+/// `tproxy` looks for a packet's connection, and then for a listener. Given this port, it can't
+/// find a service's listener by mistake.
 pub(crate) const UNUSED_PORT: u16 = 7780;
 
-/// The address of the decoy: a listener that gets no packets, and only lets `tproxy` tell "no
-/// connection" from "another program's connection". No machine has this address. The launcher opens
-/// the decoy, so that it outlasts guards and daemons.
+/// The address of the decoy: a TCP listener that gets no packets. It only lets a `tproxy` rule
+/// distinguish a packet without a local connection from one of another program's connection. No
+/// machine has this address. The launcher opens the decoy, so that it outlasts guard and daemon
+/// processes.
 pub(crate) fn decoy_address(version: Version) -> SocketAddr {
     (
         spread_check::foreign_address(version.any_address()),

@@ -20,11 +20,12 @@ use sha2::{Digest, Sha256};
 use crate::clock;
 use chinthe_config::{self as config, Config, ErrorReport, LARGEST_FILE, Lint};
 
-/// The launcher stores at most this many versions of the configuration files that no daemon has
-/// applied yet.
+/// The most versions of the configuration files that the launcher stores while no daemon has
+/// applied them.
 const MAX_CANDIDATES: usize = 8;
 
-/// Identifies the content of [`Files`].
+/// A SHA-256 digest that identifies one version of the configuration file and of the files that it
+/// names ([`Files`]).
 pub type FilesDigest = [u8; 32];
 
 /// A copy of the configuration file and of the secrets, token and certificates that it names, taken
@@ -33,8 +34,9 @@ pub type FilesDigest = [u8; 32];
 pub struct Files {
     config: FileCopy,
     named: Vec<FileCopy>,
-    /// The defaults of `vip.interface` when the files were read. They are stored because launcher
-    /// and daemon have to agree on them, even after a link has lost its address.
+    /// The interfaces that were detected for VIPs without `vip.interface` when the files were read.
+    /// They are stored because launcher and daemon have to agree on them, even after a link has
+    /// lost its address.
     #[serde(default)]
     interfaces: BTreeMap<String, String>,
 }
@@ -57,7 +59,8 @@ impl Files {
         Self::read_and_parse(path).0
     }
 
-    /// Also returns the configuration, unless it has mistakes.
+    /// Reads the configuration file `path` and the files that it names. Returns the copies, and the
+    /// parsed configuration unless it is invalid.
     fn read_and_parse(path: &Path) -> (Self, Option<Config>) {
         let mut files = Self {
             config: FileCopy::read(path),
@@ -76,7 +79,8 @@ impl Files {
         (files, Some(config))
     }
 
-    /// Parses the configuration file.
+    /// Parses the stored copy of the configuration file. Returns the configuration with its
+    /// warnings, or its errors.
     pub fn load(&self) -> Result<(Config, Vec<Lint>), ErrorReport> {
         let (mut config, lints) =
             config::load_opened(Path::new(&self.config.path), self.config.open())?;
@@ -95,7 +99,8 @@ impl Files {
             .open()
     }
 
-    /// A digest of the contents of all files.
+    /// A SHA-256 digest of the configuration file and of all files that it names, with their
+    /// permission bits and the detected interfaces.
     pub fn digest(&self) -> FilesDigest {
         let mut digest = Sha256::new();
         for copy in std::iter::once(&self.config).chain(&self.named) {
@@ -175,14 +180,14 @@ fn named_files(config: &mut Config) -> Vec<PathBuf> {
         .collect()
 }
 
-/// The versions of the configuration files that the launcher has read. They outlast its upgrade as
-/// JSON, so a new field needs a default.
+/// The versions of the configuration files that the launcher has read. The store is passed as JSON
+/// to the new binary when the launcher is upgraded, so a new field needs a default.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct FileStore {
     /// The files with which the daemon runs. After a crash the next daemon starts with them.
     working: Option<Stored>,
-    /// The versions of the files that were read after the working one, oldest first. A daemon may
-    /// be about to apply one.
+    /// The versions of the configuration files that were read after the one with which the daemon
+    /// runs, oldest first. A daemon may be about to apply one.
     candidates: Vec<Stored>,
 }
 
@@ -195,7 +200,8 @@ struct Stored {
 }
 
 impl FileStore {
-    /// Reads the files, and stores them as a candidate.
+    /// Reads the configuration file and the files that it names, and stores the copies as a version
+    /// that a daemon may apply.
     pub(super) fn read(&mut self, path: &Path) -> &Files {
         let (files, config) = Files::read_and_parse(path);
         self.candidates.retain(|stored| stored.files != files);
@@ -213,8 +219,9 @@ impl FileStore {
         self.working.as_ref().map(|stored| &stored.files)
     }
 
-    /// Makes the files with this digest the working ones. False if the launcher has not read such
-    /// files.
+    /// Records that the daemon runs with the version of the configuration files that has this
+    /// digest, so that the next daemon starts with it after a crash. Returns false if the launcher
+    /// has not read such files.
     pub(super) fn keep(&mut self, digest: FilesDigest, path: &Path) -> bool {
         let find = |store: &Self| {
             let is_selected =
@@ -233,8 +240,8 @@ impl FileStore {
         self.working().is_some_and(|files| files.digest() == digest)
     }
 
-    /// The configurations that a daemon may use: the candidates, the latest first, and the working
-    /// one.
+    /// The valid configurations that a daemon may use: those that were read but not applied yet,
+    /// the latest first, and then the one with which the daemon runs.
     pub(super) fn configs(&self) -> impl Iterator<Item = &Config> {
         self.candidates
             .iter()
@@ -257,7 +264,7 @@ pub fn to_memory_file(value: &impl Serialize) -> io::Result<File> {
     memory_file(&serde_json::to_vec(value)?)
 }
 
-/// Reads the result of [`to_memory_file`].
+/// Deserializes the value that [`to_memory_file`] has written into a file in memory.
 pub fn from_memory_file<T: DeserializeOwned>(file: File) -> io::Result<T> {
     Ok(serde_json::from_str(&io::read_to_string(file)?)?)
 }

@@ -1,4 +1,4 @@
-//! The log of launcher, guard and forwarder: a few lines about their own failures.
+//! The log of the launcher, guard and forwarder processes: a few lines about their own failures.
 //!
 //! The lines go to standard error also under systemd. Most are the last output of a process, and
 //! the journal can't find the unit of a datagram whose sender has ended. So `journalctl -u chinthe`

@@ -12,11 +12,12 @@
 //! configuration. After a crash the next daemon gets the [`files`] with which the last one ran.
 //! When the launcher dies, the kernel kills the daemon, and the guard removes the VIPs.
 //!
-//! The launcher treats the daemon as hostile. It does only what the configuration names, and passes
-//! that limit on to guard and forwarder as their scope (`scope.rs`).
+//! The launcher treats the daemon as hostile. It does only what the configuration names, and sends
+//! guard and forwarder the list of these addresses, interfaces and ports as their *scope*
+//! (`scope.rs`).
 //!
-//! For an upgrade it starts a new daemon beside the old one, and then executes the new binary
-//! itself, with the same process id.
+//! For an upgrade the launcher starts a new daemon beside the old one, and then executes the new
+//! binary itself, with the same process id.
 
 pub mod channel;
 mod children;
@@ -57,7 +58,8 @@ pub use self::signals::Signals;
 /// waits for a disk or the machine is overloaded.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A process that the launcher starts for the daemon.
+/// The role of a child process that the launcher (the privileged parent process) runs besides the
+/// current daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// The guard, which puts VIPs on the network.
@@ -81,8 +83,9 @@ impl Role {
     }
 }
 
-/// A request from the daemon to the launcher. During an upgrade the launcher is an older version
-/// and variants are encoded by position, so new requests and roles go at the end.
+/// A request from the unprivileged daemon to the launcher, its privileged parent process. During an
+/// upgrade the launcher is an older version and variants are encoded by position, so new requests
+/// and roles go at the end.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Start a guard or a forwarder, which takes its orders from the attached socket.
@@ -102,13 +105,15 @@ pub enum Request {
     TakeOver,
     /// Execute the daemon's binary, so that the launcher has the same version.
     Upgrade,
-    /// Open a socket for the `vrrp` of the VIP with this name.
+    /// Open a raw socket for VRRP packets, for the VIP with this name. The VIP has to have the
+    /// option `vrrp`.
     OpenVrrp(String),
     /// Read the configuration and the files that it names, and reply with the [`Files`].
     ReadFiles,
-    /// The daemon runs with the files that have this digest. Keep them for a restart after a crash.
+    /// The daemon runs with the configuration files that have this digest. Keep them for a restart
+    /// after a crash.
     KeepFiles(FilesDigest),
-    /// Reply with the files with which the last daemon ran, if there was one.
+    /// Reply with the configuration files with which the last daemon ran, if there was one.
     WorkingFiles,
 }
 
@@ -124,8 +129,9 @@ fn make_transparent(socket: BorrowedFd<'_>) -> io::Result<()> {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reply(pub Result<(), i32>);
 
-/// The daemon's connection to its launcher. Methods that return an answer of the launcher wait for
-/// it, so the control loop must not call them. The others never block.
+/// The daemon's connection to the launcher, its privileged parent process. Methods that return an
+/// answer of the launcher wait for it, so the control loop must not call them. The others never
+/// block.
 pub struct Launcher {
     socket: OwnedFd,
     /// The channel for the launcher's replies. It is locked from a request until its reply.
@@ -143,8 +149,9 @@ struct Replies {
 }
 
 impl Launcher {
-    /// Connects the daemon, whose standard input is the connection. From now on the daemon dies
-    /// with its launcher. A daemon that replaces another one also gets its connection to that one.
+    /// Opens the daemon's connection to the launcher, which is the daemon's standard input. From
+    /// now on the kernel kills the daemon when the launcher dies. In an upgrade, the second result
+    /// is the socket that leads to the old daemon.
     pub fn connect() -> io::Result<(Self, Option<OwnedFd>)> {
         die_with_launcher()?;
         // Forbid ptrace. During the start some threads lose their capabilities while others still
@@ -175,8 +182,8 @@ impl Launcher {
         })
     }
 
-    /// Starts a guard or a forwarder that takes its orders from `socket`. If that fails, the socket
-    /// is closed.
+    /// Makes the launcher start a guard or a forwarder process that takes its orders from `socket`.
+    /// If the start fails, the launcher closes the socket.
     pub(crate) fn start(&self, role: Role, socket: BorrowedFd<'_>) -> io::Result<()> {
         self.send(&Request::Start(role), Some(socket))
     }
@@ -204,7 +211,7 @@ impl Launcher {
         self.request(&Request::CheckProgram, None).is_err()
     }
 
-    /// Kills the processes with this role that still run.
+    /// Makes the launcher kill its child processes with this role that still run.
     pub fn kill(&self, role: Role) -> io::Result<()> {
         self.send(&Request::Kill(role), None)
     }
@@ -225,13 +232,15 @@ impl Launcher {
         }
     }
 
-    /// Opens a socket for the `vrrp` of a VIP.
+    /// Makes the launcher open a raw socket for VRRP packets, for the VIP with this name. Fails
+    /// unless that VIP has the option `vrrp`.
     pub fn open_vrrp(&self, vip: &str) -> io::Result<OwnedFd> {
         let socket = self.request(&Request::OpenVrrp(vip.to_owned()), None)?;
         socket.ok_or_else(|| io::Error::other("the launcher sent no socket"))
     }
 
-    /// Lets the launcher read the configuration and the files that it names.
+    /// Makes the launcher read the configuration file and the files that it names, and returns the
+    /// copies.
     pub fn read_files(&self) -> io::Result<Files> {
         from_memory_file(
             self.request(&Request::ReadFiles, None)?
@@ -240,14 +249,16 @@ impl Launcher {
         )
     }
 
-    /// The files with which the last daemon ran before it crashed. `None` at the first start.
+    /// The configuration files with which the last daemon ran before it crashed. `None` at the
+    /// first start.
     pub fn working_files(&self) -> io::Result<Option<Files>> {
         self.request(&Request::WorkingFiles, None)?
             .map(|file| from_memory_file(file.into()))
             .transpose()
     }
 
-    /// Lets the next daemon start with these files if this one crashes.
+    /// Makes the launcher keep the configuration files with this digest, so that the next daemon
+    /// starts with them if this one crashes.
     pub fn keep_files(&self, digest: FilesDigest) {
         if let Err(error) = self.send(&Request::KeepFiles(digest), None) {
             tracing::warn!(%error, "after a crash the node would start with an earlier configuration");
@@ -312,9 +323,10 @@ pub fn drop_privileges(user: &User) -> io::Result<()> {
     die_with_launcher()
 }
 
-/// Runs the guard or the forwarder with these `capabilities`. The launcher sends its user, the
-/// daemon's socket and its scope on standard input. `run` gets that socket, the scope, the channel on
-/// which further scopes arrive, and the error if the process could not be confined.
+/// Runs this process as the guard or the forwarder, confined to these `capabilities`. On standard
+/// input the launcher sends the user to run as, the socket to the daemon, and the *scope*: the
+/// addresses, interfaces and ports that the daemon may order. `run` gets that socket, the scope,
+/// the channel on which further scopes arrive, and the error if the process could not be confined.
 ///
 /// The process ignores the signals that are sent to its whole group, because the daemon first has
 /// to hand its VIPs over, and then closes the channel. That includes `SIGABRT`, which systemd's

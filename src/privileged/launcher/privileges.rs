@@ -22,9 +22,10 @@ const USERS: [&str; 2] = ["chinthe", "nobody"];
 /// The id of the user `nobody` and of its group on most hosts. The kernel uses it, too.
 const NOBODY: u32 = 65_534;
 
-/// The daemon's bounding set, which is that of the systemd unit. The kernel refuses to start a
-/// program whose file has a capability outside this set, as Debian's ping has `CAP_NET_RAW`. With
-/// `no_new_privs` the program starts without that capability.
+/// The daemon's capability bounding set, which is the same as that of the systemd unit. It is not
+/// empty, because the kernel refuses to start a program whose file has a capability outside this
+/// set, as Debian's ping has `CAP_NET_RAW`. With `no_new_privs` the program starts without that
+/// capability.
 const DAEMON_BOUNDS: CapabilitySet = CapabilitySet::NET_ADMIN
     .union(CapabilitySet::NET_RAW)
     .union(CapabilitySet::NET_BIND_SERVICE);
@@ -61,8 +62,9 @@ impl Ids {
 }
 
 impl User {
-    /// The user with this name, or else the first one of `chinthe` and `nobody` that exists. A
-    /// missing user is an error.
+    /// Looks up the user that the daemon becomes after its start: the one with this name, or
+    /// without a name the first of `chinthe` and `nobody` that exists. A missing user is an error.
+    /// A process that is not root keeps its user.
     pub fn find(name: Option<&str>) -> io::Result<Self> {
         if !geteuid().is_root() {
             return Ok(Self(None));
@@ -77,8 +79,8 @@ impl User {
         Err(io::ErrorKind::NotFound.into())
     }
 
-    /// The user of a systemd unit with `User`, `Group` and `SupplementaryGroups`. Each is a name or
-    /// a number.
+    /// Looks up the user and the groups that a systemd unit sets with `User`, `Group` and
+    /// `SupplementaryGroups`. Each is a name or a number.
     pub fn with_groups<'a>(
         name: &str,
         group: Option<&str>,
@@ -170,9 +172,9 @@ impl User {
     }
 }
 
-/// Whether this process has `CAP_NET_ADMIN` and `CAP_NET_RAW`, so that a guard from the same binary
-/// would have them too. An upgrade can lose them, because a copy of a file lacks the capabilities
-/// from `setcap`.
+/// Whether this process has `CAP_NET_ADMIN` and `CAP_NET_RAW`, so that a guard process started from
+/// the same binary would have them too. An upgrade can lose them, because a copy of a file lacks
+/// the capabilities from `setcap`.
 pub fn can_change_network() -> bool {
     capabilities(None).is_ok_and(|sets| {
         sets.effective

@@ -35,8 +35,8 @@ use chinthe_wire::vrrp;
 const SHORT_LIFE: Duration = Duration::from_secs(10);
 /// The pause before a restart of a daemon that has died within `SHORT_LIFE`.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// The maximum number of guards at the same time, and likewise of forwarders. All but the newest
-/// one are about to end.
+/// The maximum number of guard processes at the same time, and likewise of forwarder processes. All
+/// but the newest one are about to end.
 const MAX_HELPERS: usize = 8;
 
 /// Runs the launcher until the daemon exits by itself or is stopped, and returns the daemon's exit
@@ -68,11 +68,12 @@ struct LauncherProcess {
     helpers: Helpers,
     /// The user and the group of guard and forwarder.
     helper_ids: Option<(u32, u32)>,
-    /// The channel on which the latest forwarder gets the new scope after each reload. A guard
-    /// needs none, because a reload that changes its scope replaces it.
+    /// The channel on which the latest forwarder process gets its new scope (the addresses that the
+    /// configuration allows) after each reload. A guard process needs none, because a reload that
+    /// changes its scope replaces it.
     forwarder: Option<Channel>,
-    /// The decoy listeners, one for each IP version. The ring's `tproxy` rules need them to
-    /// recognize packets that belong to no connection.
+    /// The decoys: dummy TCP listeners, one for each IP version. The `tproxy` rules that pass
+    /// packets on to other nodes need them to recognize packets that belong to no local connection.
     decoys: Vec<OwnedFd>,
     /// The binary of the running daemon, from which further processes are started.
     program: Program,
@@ -80,13 +81,13 @@ struct LauncherProcess {
     /// A daemon that is starting in order to replace the running one, and its binary if that is
     /// another one.
     new_daemon: Option<(Daemon, Option<Program>)>,
-    /// An operator stops the node.
+    /// The launcher has received `SIGTERM` or `SIGINT`, so it starts no further daemon.
     is_stopping: bool,
     /// A daemon has crashed, and no other one has completed its start since then.
     is_recovering: bool,
 }
 
-/// A running daemon and its connection.
+/// A running daemon process, and the launcher's connection to it.
 struct Daemon {
     process: Child,
     channel: AsyncFd<Channel>,
@@ -185,7 +186,8 @@ impl LauncherProcess {
         }
     }
 
-    /// Passes signals on and carries out requests until the daemon has ended.
+    /// Forwards signals to the daemon and carries out its requests until the daemon has ended.
+    /// Returns its exit status.
     async fn supervise(&mut self, daemon: &mut Daemon) -> io::Result<WaitStatus> {
         loop {
             self.helpers.remove_ended();
@@ -347,8 +349,8 @@ impl LauncherProcess {
         block_signals(false);
     }
 
-    /// After the `exec` of an [`upgrade`](Self::upgrade), takes over the child processes and the
-    /// stored files. Returns the running daemon; `None` at an ordinary start.
+    /// After the `exec` of an [upgrade](Self::exec_upgraded_binary), takes over the child processes
+    /// and the stored configuration files. Returns the running daemon; `None` at an ordinary start.
     fn inherit_children(&mut self) -> io::Result<Option<Daemon>> {
         let Ok(children) = env::var(CHILDREN) else {
             return Ok(None);
@@ -477,7 +479,9 @@ fn inherit(variable: &str) -> Vec<OwnedFd> {
         .collect()
 }
 
-/// Opens the listeners at [`decoy_address`], unless this process had them before its upgrade.
+/// Opens the dummy TCP listeners at [`tproxy_decoy_address`], which the `tproxy` rules need to
+/// recognize packets without a local connection. After an upgrade of the launcher, reuses those
+/// that it had before.
 fn open_decoys() -> Vec<OwnedFd> {
     let mut inherited = inherit(DECOYS);
     inherited.retain(|decoy| fcntl_setfd(decoy, FdFlags::CLOEXEC).is_ok());

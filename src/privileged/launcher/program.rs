@@ -15,8 +15,8 @@ pub(super) const CHILDREN: &str = "CHINTHE_LAUNCHER_CHILDREN";
 /// The environment variable with the file descriptor in which the launcher passes its copies of the
 /// configuration across the `exec` of its upgrade.
 pub(super) const FILES: &str = "CHINTHE_LAUNCHER_FILES";
-/// The environment variable with the file descriptors of the decoy listeners, for the `exec` of the
-/// launcher's upgrade.
+/// The environment variable in which the launcher passes the file descriptors of its decoys (dummy
+/// listeners for the `tproxy` rules) across the `exec` of its upgrade.
 pub(super) const DECOYS: &str = "CHINTHE_LAUNCHER_DECOYS";
 
 /// The binary from which the launcher starts processes. It stays the same even if a package update
@@ -27,8 +27,8 @@ pub(super) enum Program {
     Opened(File),
 }
 
-/// The path at which updates install the binary: the one by which it was started. Links are not
-/// resolved, because an update can point them elsewhere.
+/// The path at which package updates install this program's binary: the path by which the launcher
+/// was started. Links are not resolved, because an update can point them elsewhere.
 pub(super) fn installed_path() -> io::Result<PathBuf> {
     let started_as = env::args_os().next().map(PathBuf::from);
     match started_as.filter(|path| path.components().count() > 1 && path.is_file()) {
@@ -50,7 +50,8 @@ impl Program {
         identity(&self.path()) == identity(path)
     }
 
-    /// A command for a process whose standard input is `socket`.
+    /// Builds the command that runs this binary with the subcommand `role`, and with `socket` as
+    /// its standard input.
     pub(super) fn command(&self, role: &str, socket: OwnedFd) -> Command {
         let mut command = Command::new(self.path());
         // Discard standard output: libraries print some errors there, and would block or panic if
@@ -67,8 +68,8 @@ impl Program {
     }
 }
 
-/// Blocks or unblocks the operator's signals. During the `exec` of an upgrade the launcher has no
-/// handlers, and they would kill it. Blocked signals stay pending.
+/// Blocks or unblocks `SIGTERM`, `SIGINT`, `SIGHUP` and `SIGUSR2`. During the `exec` of an upgrade
+/// the launcher has no handlers, and these signals would kill it. Blocked signals stay pending.
 #[allow(unsafe_code)]
 pub(super) fn block_signals(is_blocked: bool) {
     let change = if is_blocked {

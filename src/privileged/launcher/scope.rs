@@ -1,4 +1,5 @@
-//! What the configuration names, and so what guard and forwarder may put into the kernel.
+//! The allowlist of the addresses, interfaces, routes and ports that the guard and forwarder
+//! processes may put into the kernel. It has only what the configuration names.
 //!
 //! The daemon reads data from the network, so an attacker may have taken it over. Guard and
 //! forwarder compare its orders with a *scope*, which they get from the launcher on a socket that
@@ -15,9 +16,9 @@ use super::channel::{Channel, Received};
 use super::files::from_memory_file;
 use chinthe_config::{Config, Endpoint, Forward, Route, ServedPorts, SharedPort};
 
-/// One thing that a configuration names, and that guard or forwarder may therefore put into the
-/// kernel. Don't remove or rename variants: during an upgrade the launcher that sends them is an
-/// older version.
+/// One entry of the allowlist for the guard and forwarder processes: an address, interface, route
+/// or port that a configuration names, and that they may therefore put into the kernel. Don't
+/// remove or rename variants: during an upgrade the launcher that sends them is an older version.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Named {
     /// The interface of a VIP, on any node.
@@ -38,8 +39,9 @@ pub(crate) enum Named {
     DnsBackend(SocketAddr, Option<u16>),
 }
 
-/// Everything that the launcher's configurations name, and so what guard and forwarder accept from
-/// the daemon. It only grows, because open connections outlast a reload.
+/// The allowlist against which the guard and forwarder processes check the daemon's orders: all
+/// addresses, interfaces, routes and ports that the launcher's configurations name. It only grows,
+/// because open connections outlast a reload.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Scope(BTreeSet<Named>);
 
@@ -96,7 +98,7 @@ impl Scope {
         }
     }
 
-    /// Adds the scopes that the launcher has sent since the last call.
+    /// Adds to this allowlist the entries that the launcher has sent since the last call.
     pub(crate) fn update(&mut self, launcher: &mut Channel) -> io::Result<()> {
         while let Received::Messages(_, Some(file)) = launcher.receive::<Reply>()? {
             self.0.append(&mut from_memory_file::<Self>(file.into())?.0);
@@ -108,7 +110,8 @@ impl Scope {
         self.0.contains(named)
     }
 
-    /// Fails with a message for the operator unless the scope has all of these.
+    /// Checks that this allowlist has all `needed` entries. The error is a message for the operator
+    /// that names the first missing one.
     pub(crate) fn check(&self, needed: impl IntoIterator<Item = Named>) -> Result<(), String> {
         let missing = needed.into_iter().find(|named| !self.has(named));
         missing.map_or(Ok(()), |named| {
@@ -117,6 +120,7 @@ impl Scope {
     }
 }
 
-/// The hint for an order that is outside of the scope.
+/// The hint for the operator when guard or forwarder refuses an order of the daemon, because the
+/// configuration doesn't name its address, interface or port.
 pub(crate) const OUT_OF_SCOPE: &str =
     "`chinthe reload` reads the file again; if that doesn't help, restart chinthe";

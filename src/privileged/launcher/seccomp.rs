@@ -115,7 +115,8 @@ const HELPER_CALLS: &[i64] = &[
     SYS_tkill,
 ];
 
-/// Refuses the [`REFUSED_CALLS`] to the calling thread and to those that it starts later.
+/// Installs the daemon's seccomp filter, which refuses the [`REFUSED_CALLS`] to the calling thread
+/// and to those that it starts later.
 pub(super) fn restrict_daemon() -> io::Result<()> {
     // Refuse `TIOCSTI`: the log may be root's terminal, and this ioctl would type commands into it.
     let typing = (SYS_ioctl, 1, SeccompCmpOp::Eq, TIOCSTI as u32);
@@ -135,9 +136,10 @@ pub(super) fn restrict_daemon() -> io::Result<()> {
     apply(&[SYS_clone3], &[], refusal(ENOSYS), SeccompAction::Allow)
 }
 
-/// Allows the calling thread, and those that it starts later, only what guard and forwarder need.
-/// They can't start a program, trace a process or write a file. With `ENOSYS` a libc falls back to
-/// an older call, as from `clone3` to `clone`.
+/// Installs a seccomp filter that allows the calling thread, and those that it starts later, only
+/// the system calls that the guard and forwarder processes need. They can't start a program, trace
+/// a process or write a file. Other calls fail with `ENOSYS`, so that a libc falls back to an older
+/// call, as from `clone3` to `clone`.
 pub(super) fn restrict_helper() -> io::Result<()> {
     let writing = || SeccompCmpOp::MaskedEq((O_ACCMODE | O_CREAT | O_TRUNC) as u64);
     let thread = CLONE_THREAD as u32;
@@ -160,8 +162,9 @@ pub(super) fn restrict_helper() -> io::Result<()> {
     )
 }
 
-/// Installs a filter. The `calls` get the action `listed`. So do the `conditional` ones if the
-/// argument with that index passes the comparison.
+/// Installs a seccomp filter. The system calls in `calls` get the action `listed`. So does each one
+/// in `conditional` if its argument with the given index passes the comparison. All other calls get
+/// the action `others`.
 fn apply(
     calls: &[i64],
     conditional: &[(i64, u8, SeccompCmpOp, u32)],

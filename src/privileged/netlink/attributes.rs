@@ -23,12 +23,13 @@ impl Attributes {
         Self::default()
     }
 
-    /// Begins with a structure of the kernel, whose length is a multiple of four bytes.
+    /// Starts a list of attributes that is preceded by the raw bytes of a kernel structure, whose
+    /// length is a multiple of four bytes.
     pub(crate) fn after(structure: &[u8]) -> Self {
         Self(structure.to_vec())
     }
 
-    /// Attributes that are numbers, each with its kind.
+    /// Builds one netlink attribute for each pair of attribute type and 32-bit number.
     pub(crate) fn of(numbers: &[(u16, u32)]) -> Self {
         numbers.iter().fold(Self::new(), |all, (kind, number)| {
             all.number(*kind, *number)
@@ -54,7 +55,7 @@ impl Attributes {
         self.bytes(kind, &number.to_be_bytes())
     }
 
-    /// Adds a duration in milliseconds.
+    /// Appends a netlink attribute with a duration, as 64-bit milliseconds.
     pub(crate) fn duration(self, kind: u16, duration: Duration) -> Self {
         self.bytes(kind, &(duration.as_millis() as u64).to_be_bytes())
     }
@@ -78,7 +79,7 @@ impl Attributes {
     }
 }
 
-/// The payloads of all attributes of one kind.
+/// The payloads of all netlink attributes of the type `kind` in `bytes`.
 pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]> {
     let mut rest = bytes;
     let all = std::iter::from_fn(move || {
@@ -94,7 +95,7 @@ pub(crate) fn attributes(bytes: &[u8], kind: u16) -> impl Iterator<Item = &[u8]>
     all.filter_map(move |(found, payload)| (found == kind).then_some(payload))
 }
 
-/// The first attribute of one kind, as a number.
+/// The first netlink attribute of the type `kind` in `bytes`, as a big-endian 32-bit number.
 pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
     Some(u32::from_be_bytes(
         *attributes(bytes, kind).next()?.first_chunk()?,

@@ -16,7 +16,7 @@ const FAMILIES: [u8; 3] = [1, 2, 10];
 const MAX_CHAINS: usize = 2000;
 pub(super) const MAX_RULES: usize = 200;
 
-/// A base chain of the type `filter` for IP packets.
+/// An nftables base chain for IP packets, as the kernel lists it.
 pub(super) struct Chain {
     pub(super) family: u8,
     pub(super) table: String,
@@ -25,7 +25,8 @@ pub(super) struct Chain {
     pub(super) drops_by_default: bool,
 }
 
-/// The base chains of this type: `filter` or `nat`.
+/// Reads the host's nftables base chains for IP packets that have the type `kind`: `filter` or
+/// `nat`.
 pub(super) fn chains(kind: &str) -> io::Result<Vec<Chain>> {
     let reply = request_first(
         &open_socket(Some(NETFILTER), 0)?,

@@ -13,18 +13,22 @@ use super::attributes::NETFILTER_HEADER;
 use super::nf_tables::{Batch, Family, TableName, describe_table, dump_elements, keys};
 use super::request;
 
-/// A hash of each table of one name, as the kernel has listed it right after it was written. The
-/// kernel lists a rule with other attributes than it was given, so the batch itself can't serve.
+/// For each address family, a hash of one nftables table as the kernel has listed it right after it
+/// was written. It serves to detect changes by other programs. The kernel lists a rule with other
+/// attributes than it was given, so a hash of the written batch would not do.
 #[derive(Clone, Default)]
 pub(crate) struct Digests(Arc<Mutex<BTreeMap<Family, Option<u64>>>>);
 
 impl Digests {
-    /// Records a table whose rules were just written. `kernel` is a netfilter socket.
+    /// Stores the hash of an nftables table whose rules were just written, as the kernel lists it.
+    /// `kernel` is a netfilter socket.
     pub(crate) fn record(&self, kernel: &OwnedFd, family: Family, table: &TableName) {
         self.lock().insert(family, digest(kernel, family, table));
     }
 
-    /// Whether a table has the recorded flags and rules. A loaded copy has other handles.
+    /// Whether the nftables table in the kernel still has the flags and rules whose hash was
+    /// recorded. A saved copy that another program has loaded counts as different, because it has
+    /// other handles.
     pub(crate) fn has_same_rules(
         &self,
         kernel: &OwnedFd,
@@ -53,7 +57,8 @@ impl Digests {
     }
 }
 
-/// `None` if the table is missing.
+/// A hash of an nftables table's attributes and rules, as the kernel lists them. `None` if the
+/// table is missing.
 fn digest(kernel: &OwnedFd, family: Family, table: &TableName) -> Option<u64> {
     let mut hasher = DefaultHasher::new();
     for query in describe_table(family, table) {

@@ -60,7 +60,7 @@ pub(crate) enum Field {
     OutputIndex,
     Family,
     Protocol,
-    /// The IP header from this offset on.
+    /// The bytes of the IP header from this offset on.
     Header(u32),
     DestinationPort,
     State,
@@ -136,7 +136,7 @@ struct Search<'a> {
     wanted: Action,
     base: &'a Chain,
     visited_chains: usize,
-    /// The conditions of each rule that has the action.
+    /// The conditions of each firewall rule found so far that has the wanted action.
     found: Vec<Vec<Condition>>,
 }
 

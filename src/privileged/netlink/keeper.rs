@@ -19,39 +19,47 @@ use super::requests::{PendingReply, Requests};
 use super::{Reply, adopt_socket, request};
 use chinthe_core::guard::Part;
 
-/// The tables of a part, or their [spare tables](TableName::spare).
+/// A group of nftables tables that are written together: the main tables of one feature, or their
+/// [spare tables](TableName::spare_table_name), which survive `nft flush ruleset`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Group {
     Main(Part),
     Spare(Part),
 }
 
-/// What the kernel should have for a group.
+/// The desired content of a group of nftables tables, and the result of writing it to the kernel.
 #[derive(Default)]
 struct Desired {
     /// For each table the batch that writes all of it, or removes it.
     tables: Arc<[Batch]>,
     digests: Digests,
-    /// The reply to the latest write, until it is read.
+    /// The kernel's pending reply to the latest write of these nftables tables. `None` once it is
+    /// read.
     reply: Option<PendingReply>,
-    /// Why the kernel has refused the latest write whose reply was read.
+    /// The error with which the kernel has refused these nftables tables, by the latest reply that
+    /// was read. `None` if it has accepted them.
     refusal: Option<io::ErrorKind>,
 }
 
-/// Writes tables in the order of the calls. Only [`wait`](Self::wait) waits for the kernel.
+/// Keeps nftables tables in the kernel: it stores their desired content, writes them in the order
+/// of the calls, and can write them again after other programs have changed them. Only
+/// [`await_tables_written`](Self::await_tables_written) waits for the kernel.
 pub(crate) struct Keeper {
     pub(crate) requests: Requests,
     pub(crate) renewer: Renewer,
-    /// The kernel's events of changed rules. `None` if it has no `nf_tables`.
+    /// The socket that receives the kernel's events about changed nftables rules. `None` if the
+    /// kernel has no `nf_tables`.
     pub(crate) changes: Option<OwnedFd>,
     spare_owner: Option<Arc<OwnedFd>>,
     groups: BTreeMap<Group, Desired>,
-    /// The kernel has dropped events since the last comparison.
+    /// The kernel has dropped nftables events since the tables were last compared with the
+    /// kernel's, so a change by another program may have been missed.
     has_lost_events: bool,
 }
 
 impl Keeper {
-    /// Opens the connection to the kernel. Nothing is changed yet.
+    /// Opens the netlink sockets for writing nftables tables and for their events. Nothing is
+    /// changed in the kernel yet.
     pub(crate) fn open() -> Self {
         Self {
             renewer: Renewer::open(),
@@ -63,18 +71,20 @@ impl Keeper {
         }
     }
 
-    /// Sets the daemon's socket that owns the spare tables. Without one there are none.
+    /// Sets the daemon's netlink socket that owns the spare tables, the copies that survive
+    /// `nft flush ruleset`. Without such a socket no spare tables are written.
     pub(crate) fn use_spare_owner(&mut self, socket: Option<OwnedFd>) {
         self.spare_owner = socket
             .and_then(|socket| adopt_socket(socket).ok())
             .map(Arc::new);
     }
 
-    /// Makes the kernel have these tables, in one transaction. A table whose rules stay the same
-    /// only gets new elements.
+    /// Sets the desired nftables tables of a group, and writes what has changed in one transaction.
+    /// A table whose rules stay the same only gets new set elements.
     pub(crate) fn set(&mut self, group: Group, tables: Vec<Batch>) {
         let desired = self.groups.entry(group).or_default();
         let before = std::mem::replace(&mut desired.tables, tables.into());
+        // After a refusal the kernel's state is unknown, so write the tables completely.
         if desired.refusal.is_some() {
             self.write(group, &[]);
         } else if before != desired.tables {
@@ -82,7 +92,8 @@ impl Keeper {
         }
     }
 
-    /// Sets the tables of a part with this name, and spare tables with the same content.
+    /// Sets the nftables tables of the feature `part` to what `build` returns for `name`. If
+    /// possible, also sets their spare copies, which survive `nft flush ruleset`.
     pub(crate) fn set_with_spare(
         &mut self,
         part: Part,
@@ -95,7 +106,8 @@ impl Keeper {
         }
     }
 
-    /// Renews the lifetime of a part's tables, if possible without a transaction.
+    /// Renews the nftables tables of the feature `part` whose rules stop applying without a
+    /// renewal. If possible, that happens by a packet instead of a transaction.
     pub(crate) fn renew(&mut self, part: Part) {
         for group in [Group::Main(part), Group::Spare(part)] {
             let owner = self.owner_of(group);
@@ -122,7 +134,8 @@ impl Keeper {
         }
     }
 
-    /// The socket that has to write a group's tables; `None` if any socket can.
+    /// The netlink socket that owns a group of nftables tables, and so has to write them; `None` if
+    /// any socket can.
     fn owner_of(&self, group: Group) -> Option<Arc<OwnedFd>> {
         match group {
             Group::Main(_) => None,
@@ -130,7 +143,8 @@ impl Keeper {
         }
     }
 
-    /// Reads the kernel's events. Returns the groups that another program has changed.
+    /// Reads the queued nftables events. Returns the groups of tables that another program has
+    /// changed.
     pub(crate) fn take_foreign_changes(&mut self) -> Vec<Group> {
         let Some(events) = &self.changes else {
             return Vec::new();
@@ -153,8 +167,9 @@ impl Keeper {
         Vec::from_iter(changed)
     }
 
-    /// If [`take_foreign_changes`](Self::take_foreign_changes) has missed events, compares the
-    /// tables with the kernel's, and writes those again that differ.
+    /// If [`take_groups_changed_by_others`](Self::take_groups_changed_by_others) has missed
+    /// nftables events, compares the desired tables with the kernel's, and writes those again that
+    /// differ.
     pub(crate) fn repair_missed_changes(&mut self) {
         if !std::mem::take(&mut self.has_lost_events) {
             return;
@@ -176,18 +191,20 @@ impl Keeper {
         }
     }
 
-    /// Writes a group's tables completely.
+    /// Writes all desired nftables tables of a group to the kernel again, whatever the kernel has.
     pub(crate) fn restore(&mut self, group: Group) {
         self.write(group, &[]);
     }
 
-    /// Why the kernel has refused a group, by the results that were taken.
+    /// The error with which the kernel has refused a group of nftables tables, by the latest reply
+    /// that was read. `None` if there was no error.
     pub(crate) fn refusal(&self, group: Group) -> Option<io::ErrorKind> {
         self.groups.get(&group)?.refusal
     }
 
-    /// Each refusal since the last call, and `None` for a part that the kernel accepts again. Spare
-    /// tables are left out: old kernels refuse them, and all works without them.
+    /// Reads the kernel's replies to the writes of nftables tables. Returns each feature whose
+    /// tables it has refused with the error, and each one that it accepts again with `None`. Spare
+    /// tables are left out: old kernels refuse them, and everything works without them.
     pub(crate) fn take_results(&mut self) -> Vec<(Part, Option<io::Error>)> {
         let mut results = Vec::new();
         for (group, desired) in &mut self.groups {
@@ -206,7 +223,8 @@ impl Keeper {
         results
     }
 
-    /// Waits until the main tables of a part are in force.
+    /// Waits for the kernel's reply to the latest write of the main nftables tables of the feature
+    /// `part`. Fails if the kernel has refused them.
     pub(crate) async fn wait(&mut self, part: Part) -> io::Result<()> {
         let desired = self.groups.entry(Group::Main(part)).or_default();
         let Some(reply) = desired.reply.take() else {
@@ -222,8 +240,8 @@ impl Keeper {
         self.requests.run(|_| Ok(()))
     }
 
-    /// Sends what turns the `installed` tables into the desired ones. `installed` is empty if the
-    /// kernel's state is unknown.
+    /// Sends the changes that turn a group's `installed` nftables tables into the desired ones.
+    /// `installed` is empty if the kernel's state is unknown.
     fn write(&mut self, group: Group, installed: &[Batch]) {
         let owner = self.owner_of(group);
         let desired = self.groups.entry(group).or_default();
@@ -254,8 +272,8 @@ impl Keeper {
     }
 }
 
-/// Makes the `changes`. If the kernel refuses them, as it does for a table that is missing or that
-/// another version has left, replaces the whole `tables`.
+/// Applies `changes` to nftables tables. If the kernel refuses them, as it does for a table that is
+/// missing or that another version has left, replaces the whole `tables`.
 fn apply(
     socket: &OwnedFd,
     changes: &[Batch],

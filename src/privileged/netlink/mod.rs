@@ -73,7 +73,8 @@ impl Reply {
         }
     }
 
-    /// Adds a packet from the kernel.
+    /// Adds the netlink messages in one packet from the kernel to this reply: errors, the
+    /// acknowledgement, and content.
     fn add(&mut self, packet: &[u8]) {
         for message in messages(packet) {
             let code = message
@@ -102,7 +103,8 @@ pub(crate) fn request(socket: &OwnedFd, request: &[u8]) -> io::Result<Reply> {
     request_first(socket, request, usize::MAX)
 }
 
-/// Like [`request`], but stops after about `limit` messages. Then the socket is of no further use.
+/// Sends a netlink request like [`request`], but stops reading the reply after about `limit`
+/// messages. The socket is then of no further use, because the rest stays unread.
 pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> io::Result<Reply> {
     sendto(
         socket,
@@ -132,16 +134,17 @@ pub(crate) fn request_first(socket: &OwnedFd, request: &[u8], limit: usize) -> i
     }
 }
 
-/// The socket that owns the spare tables of the guard, or that of the forwarder. The daemon keeps
-/// it and passes it to the next daemon, so that the tables outlast those processes.
+/// The netlink socket that owns the spare nftables tables of the guard or of the forwarder: the
+/// copies of their rules that survive `nft flush ruleset`. The daemon keeps it and passes it to the
+/// next daemon, so that the tables outlast those processes.
 ///
 /// The socket gives the daemon no rights: the kernel checks the capabilities of the process that
 /// sends a request.
 pub struct SpareOwner(pub OwnedFd);
 
 impl SpareOwner {
-    /// Opens the netfilter socket that will own the spare tables. `None` if the kernel has no
-    /// firewall.
+    /// Opens the netfilter socket that will own the spare nftables tables, which survive
+    /// `nft flush ruleset`. `None` if the kernel has no firewall.
     pub fn open() -> Option<Self> {
         open_socket(Some(NETFILTER), 0).ok().map(Self)
     }
@@ -184,7 +187,7 @@ pub(crate) fn port(socket: &OwnedFd) -> io::Result<u32> {
     Ok(SocketAddrNetlink::try_from(getsockname(socket)?)?.pid())
 }
 
-/// Opens a socket that doesn't block. `groups` is a bit mask of the multicast groups that it
+/// Opens a non-blocking netlink socket. `groups` is a bit mask of the multicast groups that it
 /// receives.
 pub(crate) fn open_socket(protocol: Option<Protocol>, groups: u32) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -206,7 +209,7 @@ pub(crate) struct Message<'a> {
     sequence: u32,
     /// The netlink port id of the socket whose request has caused this message.
     pub(crate) port: u32,
-    /// What follows the netlink header.
+    /// The bytes of the message after its netlink header.
     pub(crate) body: &'a [u8],
 }
 
@@ -242,7 +245,8 @@ pub(crate) fn from_kernel(kind: u16, sequence: u32, port: u32, body: &[u8]) -> V
     bytes
 }
 
-/// Address and port as the key of a set: as in a packet, and each padded to four bytes.
+/// Encodes an address and a port as the key of an nftables set: as in a packet, and each padded to
+/// four bytes.
 pub(crate) fn address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
     let mut bytes = octets(address.ip());
     bytes.extend(address.port().to_be_bytes());
@@ -250,7 +254,8 @@ pub(crate) fn address_and_port(address: std::net::SocketAddr) -> Vec<u8> {
     bytes
 }
 
-/// The reverse of [`address_and_port`].
+/// Parses the key of an nftables set that [`encode_address_and_port`] has encoded into an address
+/// and a port.
 pub(crate) fn read_address_and_port(key: &[u8]) -> Option<std::net::SocketAddr> {
     let (address, [high, low, ..]) = key.split_last_chunk::<4>()?;
     Some((ip_address(address)?, u16::from_be_bytes([*high, *low])).into())

@@ -108,7 +108,8 @@ impl Family {
     }
 }
 
-/// The name of a daemon's tables, which is the same in all families.
+/// The name of an nftables table of this daemon. Tables of different address families can have the
+/// same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TableName {
     text: String,
@@ -149,27 +150,29 @@ impl TableName {
         }
     }
 
-    /// Identifies the table in the packets that update its sets: FNV-1a of family and name.
+    /// The four bytes that identify this nftables table in the packets which the process sends to
+    /// update the table's sets: the FNV-1a hash of family and name.
     pub(crate) fn id(&self, family: Family) -> [u8; 4] {
         let bytes = std::iter::once(family as u8).chain(self.text.bytes());
         let step = |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
         bytes.fold(0x811c_9dc5, step).to_be_bytes()
     }
 
-    /// The name of another table of the same daemon.
+    /// This table name with `_` and `suffix` appended, for another nftables table of the same
+    /// daemon.
     pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
         Self::new(&format!("{}_{suffix}", self.text))
     }
 }
 
-/// The key of a map that is a part of one rule.
+/// The type of the keys of an anonymous nftables map, which is a part of one rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key {
-    /// Four bytes in the host's order.
+    /// The map's key is a 32-bit number in the host's byte order.
     Number,
-    /// This many raw bytes of a packet.
+    /// The map's key is this many raw bytes of a packet.
     Bytes(u32),
-    /// An address of the IP header, by its type and length.
+    /// The map's key is an address from the IP header, given by its nftables type and its length.
     Address(u32, u32),
 }
 
@@ -201,19 +204,19 @@ impl Operation {
     }
 }
 
-/// Changes of one table that the kernel makes together or not at all.
+/// An nftables transaction: changes of one table that the kernel makes together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Batch {
     pub(super) family: Family,
     pub(super) table: TableName,
     changes: Vec<(Operation, Attributes)>,
-    /// The number of sets so far.
+    /// How many sets the batch has added so far. It gives each new set its id.
     sets: u32,
     /// Rules that the [keeper](super::keeper) adds afterwards, and that old kernels may refuse.
     pub(crate) optional: Vec<Batch>,
-    /// How long the table applies without a renewal; `None` if it needs none.
+    /// How long the table's rules apply without a renewal; `None` if they never expire.
     pub(super) lifetime: Option<Duration>,
-    /// The rule with which each further base chain begins.
+    /// A rule that is put first into each base chain that is added to this batch from now on.
     pub(super) first_rule: Option<Rule>,
 }
 
@@ -230,7 +233,7 @@ impl Batch {
         }
     }
 
-    /// Removes the table, whether it exists or not.
+    /// A batch that removes an nftables table, whether it exists or not.
     pub(crate) fn removal(family: Family, table: &TableName) -> Self {
         let mut batch = Self::new(family, table);
         batch.add(Operation::AddTable, &Attributes::new());
@@ -238,7 +241,8 @@ impl Batch {
         batch
     }
 
-    /// Replaces the table by an empty one.
+    /// Begins a batch that replaces an nftables table by an empty one, to which the caller adds
+    /// chains and sets.
     pub(crate) fn replacement(family: Family, table: &TableName, comment: &str) -> Self {
         Self::rewrite(family, table, comment).after_removal()
     }
@@ -264,8 +268,10 @@ impl Batch {
         batch
     }
 
-    /// Turns a [`rewrite`](Self::rewrite) into a replacement. The kernel refuses to rewrite a table
-    /// with other chains or sets of the same names, which another version may have left.
+    /// Puts the removal of the table before this batch's changes, which turns a
+    /// [`rewrite_of_rules`](Self::rewrite_of_rules) into a replacement of the whole table. The
+    /// kernel refuses to rewrite a table with other chains or sets of the same names, which another
+    /// version may have left.
     pub(crate) fn after_removal(self) -> Self {
         let mut batch = Self::removal(self.family, &self.table);
         batch.changes.extend(self.changes);
@@ -287,7 +293,8 @@ impl Batch {
         own.eq(other)
     }
 
-    /// The changes that replace the elements of named sets, if there are any.
+    /// A batch with only those changes of this one that add or remove elements of named sets.
+    /// `None` if there are none.
     pub(super) fn renewal(&self) -> Option<Self> {
         let mut batch = Self::new(self.family, &self.table);
         batch.changes.extend(
@@ -323,7 +330,7 @@ impl Batch {
         sets
     }
 
-    /// Adds a change. Its first attribute, the table's name, is added here.
+    /// Appends an nftables message to the batch. The table's name is put before `attributes`.
     pub(crate) fn add(&mut self, operation: Operation, attributes: &Attributes) {
         self.sets += u32::from(operation == Operation::AddSet);
         self.changes.push((
@@ -424,7 +431,8 @@ impl Batch {
         (self.family as u32) << 24 | self.sets
     }
 
-    /// Adds a map for the next rule. Its value is given by type and length.
+    /// Adds an anonymous nftables map with these elements, for use in the next rule. `value` is the
+    /// type and the length of the map's values.
     pub(crate) fn add_anonymous_map(
         &mut self,
         key: Key,
@@ -527,7 +535,7 @@ impl Batch {
         }
     }
 
-    /// The batch as one request.
+    /// Encodes the batch as one netlink request.
     pub(crate) fn encode(&self) -> Vec<u8> {
         encode_together(std::slice::from_ref(self))
     }
@@ -543,7 +551,7 @@ fn changes_elements((operation, change): &(Operation, Attributes)) -> bool {
     ) && anonymous.next().is_none()
 }
 
-/// A list of interfaces for a hook.
+/// Encodes the names of the interfaces to which a `netdev` base chain is attached.
 pub(crate) fn devices<'a>(names: impl IntoIterator<Item = &'a String>) -> Attributes {
     names.into_iter().fold(Attributes::new(), |all, name| {
         all.name(NFTA_DEVICE_NAME, name)
@@ -611,7 +619,7 @@ pub(crate) fn encode_together(batches: &[Batch]) -> Vec<u8> {
     bytes
 }
 
-/// An element of a set.
+/// Encodes an element of an nftables set with this key.
 pub(crate) fn element(key: &[u8]) -> Attributes {
     Attributes::new().nested(NFTA_SET_ELEM_KEY, &value(key))
 }
@@ -625,7 +633,7 @@ pub(crate) fn timed(number: u32, lifetime: Duration) -> Attributes {
     )
 }
 
-/// An element of a map.
+/// Encodes an element of an nftables map, with its key and its value.
 pub(crate) fn pair(key: &[u8], data: &[u8]) -> Attributes {
     element(key).nested(NFTA_SET_ELEM_DATA, &value(data))
 }
@@ -700,12 +708,12 @@ fn key(element: &[u8]) -> Option<&[u8]> {
     attributes(key, NFTA_DATA_VALUE).next()
 }
 
-/// Opens a socket for the kernel's events of changes.
+/// Opens a netlink socket that receives an event for each change of the nftables ruleset.
 pub(crate) fn watch_changes() -> io::Result<OwnedFd> {
     open_socket(Some(NETFILTER), NFNLGRP_NFTABLES)
 }
 
-/// A table whose changes [`read_changes`] reports under `key`.
+/// A table whose changes [`read_changes_by_others`] reports under `key`.
 pub(crate) struct WatchedTable<'a, K> {
     pub(crate) key: K,
     pub(crate) family: Family,

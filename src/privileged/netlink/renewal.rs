@@ -36,14 +36,18 @@ use chinthe_wire::renewal;
 const LOOPBACK: u32 = 1;
 /// A chain priority before all that the kernel and common firewalls use.
 pub(crate) const FIRST: i32 = -1000;
-/// The chain that gets the packets for its table.
+/// The name of the nftables chain that receives the packets with which a process renews the set
+/// elements of its table.
 const CHAIN: &str = "renewal";
 
-/// The set of a table with a [lifetime](limit_lifetime), and the key of its only element.
+/// The name of the nftables set whose only element, `ALIVE_KEY`, keeps a table with a
+/// [lifetime](expire_rules_unless_renewed) in force. The table's rules stop applying when that
+/// element expires.
 const ALIVE: &str = "alive";
 const ALIVE_KEY: u32 = 1;
 
-/// Adds a set of numbers that [`Renewer::renew`] can renew for `lifetime`. A table can have one.
+/// Adds an nftables set of numbers, and the chain with which [`Renewer::renew_set_elements`] can
+/// renew its elements for `lifetime` by sending packets. A table can have only one such set.
 pub(crate) fn add_renewable_set(batch: &mut Batch, set: &str, lifetime: Duration) {
     batch.add_dynamic_set(set, (TYPE_MARK, 4), None);
     let hook = match batch.family {
@@ -91,7 +95,8 @@ pub(crate) fn limit_lifetime(batch: &mut Batch, lifetime: Duration) {
     batch.lifetime = Some(lifetime);
 }
 
-/// A set from [`add_renewable_set`].
+/// An nftables set from [`add_renewable_set`], whose elements are renewed by packets instead of
+/// transactions.
 pub(crate) struct RenewableSet<'a> {
     pub(crate) family: Family,
     pub(crate) table: &'a TableName,
@@ -99,20 +104,23 @@ pub(crate) struct RenewableSet<'a> {
     pub(crate) lifetime: Duration,
 }
 
-/// The packet socket for the renewals, which receives nothing. The threads of a process share one,
-/// because closing a packet socket takes milliseconds.
+/// The packet socket that renews nftables set elements by sending packets through the loopback
+/// interface. It receives nothing. The threads of a process share one, because closing a packet
+/// socket takes milliseconds.
 #[derive(Clone)]
 pub(crate) struct Renewer(Arc<Mutex<Option<Socket>>>);
 
 impl Renewer {
-    /// Opens the socket. Without `CAP_NET_RAW` all packets are lost.
+    /// Opens the packet socket for renewing nftables set elements. Without `CAP_NET_RAW` that fails
+    /// silently, and no packets are sent.
     pub(crate) fn open() -> Self {
         let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), None);
         Self(Arc::new(Mutex::new(socket.ok())))
     }
 
-    /// Renews a table that has a [lifetime](limit_lifetime). Returns false if that needs a
-    /// transaction. `kernel` is a netfilter socket.
+    /// Renews the [lifetime](expire_rules_unless_renewed) of an nftables table by a packet, if it
+    /// has one. Returns false if that has failed, so that a transaction is needed. `kernel` is a
+    /// netfilter socket.
     pub(super) fn renew_table(&self, kernel: &OwnedFd, table: &Batch) -> bool {
         let Some(lifetime) = table.lifetime else {
             return true;
@@ -126,8 +134,9 @@ impl Renewer {
         self.renew(kernel, &set, &[ALIVE_KEY])
     }
 
-    /// Renews elements of a set. Returns false if one of them is missing afterwards, or lacks more
-    /// than [`RULE_RENEWAL_TOLERANCE`] of its lifetime. `kernel` is a netfilter socket.
+    /// Renews the elements `keys` of an nftables set, by sending one packet for each. Returns false
+    /// if one of them is missing afterwards, or lacks more than [`RULE_RENEWAL_TOLERANCE`] of its
+    /// lifetime. `kernel` is a netfilter socket.
     pub(crate) fn renew(&self, kernel: &OwnedFd, set: &RenewableSet<'_>, keys: &[u32]) -> bool {
         let id = set.table.id(set.family);
         let (ethertype, packet) = match set.family {
@@ -147,7 +156,8 @@ impl Renewer {
             .all(|key| fresh.contains(&key.to_ne_bytes()[..]))
     }
 
-    /// Ignores errors, because the caller reads the set afterwards.
+    /// Sends a packet through the loopback interface that renews the nftables set element with the
+    /// key `mark`. Ignores errors, because the caller reads the set afterwards.
     fn send(&self, ethertype: u16, mark: u32, packet: &[u8]) {
         let socket = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(socket) = &*socket

@@ -15,11 +15,11 @@ use tokio::sync::oneshot;
 use crate::clock;
 use crate::netlink::{Reply, open_socket, port, request};
 
-/// How many requests can wait for the thread.
+/// How many netlink requests can wait in the queue of the thread that sends them.
 const QUEUE: usize = 1024;
 
-/// A thread that sends requests. If it could not start, as on a kernel without a firewall, each
-/// request fails with that error.
+/// A handle on a thread that sends netlink requests to the kernel, in order. If the thread could
+/// not start, as on a kernel without a firewall, each request fails with that error.
 #[derive(Clone)]
 pub(crate) struct Requests {
     /// The job queue of the thread and the netlink port id of its socket, or the error with which
@@ -59,7 +59,7 @@ impl Requests {
         Ok((queue, port))
     }
 
-    /// Why the thread could not start.
+    /// Why the netlink request thread could not start; `None` if it runs.
     pub(crate) fn error(&self) -> Option<io::Error> {
         self.thread
             .as_ref()
@@ -97,7 +97,7 @@ impl Requests {
 }
 
 impl<T> PendingReply<T> {
-    /// Waits in a process that has no tokio runtime.
+    /// Blocks until the kernel's reply has arrived. It is for a process that has no tokio runtime.
     pub(crate) fn wait_blocking(self) -> io::Result<T> {
         self.0.blocking_recv().unwrap_or_else(|_| Err(not_sent()))
     }

@@ -97,7 +97,8 @@ impl Ct {
 /// client's port below 1024 to one of only a few hundred ports.
 pub(crate) const FIRST_SOURCE_PORT: u16 = 1024;
 
-/// The first register. Each holds four bytes; longer values use the following ones as well.
+/// The kernel's number for the first 32-bit nftables register. Longer values use the following
+/// registers as well.
 const NFT_REG32_00: u32 = 8;
 const NFT_REG_VERDICT: u32 = 0;
 pub(super) const NF_DROP: u32 = 0;
@@ -184,7 +185,8 @@ impl Rule {
         self.expression("meta", &Attributes::of(&load))
     }
 
-    /// Sets the bit [`UNKNOWN_CONNECTION`] in the packet's mark.
+    /// Sets the bit [`UNKNOWN_CONNECTION`] in the packet's mark: the packet continues a forwarded
+    /// connection for which this node has no conntrack entry.
     pub(crate) fn mark_as_unknown(self) -> Self {
         let store = Attributes::of(&[
             (NFTA_META_KEY, Meta::Mark as u32),
@@ -195,7 +197,8 @@ impl Rule {
             .expression("meta", &store)
     }
 
-    /// Continues if the packet's mark has the bit [`UNKNOWN_CONNECTION`].
+    /// Continues if the packet's mark has the bit [`UNKNOWN_CONNECTION`]: it continues a forwarded
+    /// connection for which this node has no conntrack entry.
     pub(crate) fn only_if_unknown(self) -> Self {
         self.load_meta(Meta::Mark, 0)
             .has_any(&UNKNOWN_CONNECTION.to_ne_bytes())
@@ -225,7 +228,8 @@ impl Rule {
         self.expression("payload", &load)
     }
 
-    /// Replaces bytes of the packet by the loaded ones.
+    /// Overwrites `length` bytes of the packet, at `offset` in `header`, with the value that the
+    /// rule has loaded into its first register.
     pub(crate) fn store(self, header: Header, offset: u32, length: u32) -> Self {
         self.expression(
             "payload",
@@ -491,12 +495,12 @@ impl Rule {
         self.expression("bitwise", &change)
     }
 
-    /// Sets bits of the connection's mark.
+    /// Sets these bits in the conntrack mark of the packet's connection.
     pub(crate) fn mark(self, bits: u32) -> Self {
         self.load_ct(Ct::Mark, 0).set_bits(bits).set_ct(Ct::Mark)
     }
 
-    /// Clears bits of the connection's mark.
+    /// Clears these bits in the conntrack mark of the packet's connection.
     pub(crate) fn unmark(self, bits: u32) -> Self {
         self.load_ct(Ct::Mark, 0)
             .change_bits(&(!bits).to_ne_bytes(), &[0; 4])
@@ -619,7 +623,7 @@ impl Rule {
             .change_bits(&[0; 4], &number.to_ne_bytes())
     }
 
-    /// Loads up to 16 bytes.
+    /// Loads a constant of up to 16 bytes into the rule's first registers.
     pub(crate) fn load_bytes(self, bytes: &[u8]) -> Self {
         self.load_bytes_at(bytes, 0)
     }
@@ -759,7 +763,8 @@ impl Rule {
     }
 }
 
-/// The position of some bytes in a packet.
+/// The attributes of an nftables `payload` expression that select `length` bytes at `offset` in
+/// `header`.
 fn payload(header: Header, offset: u32, length: u32) -> Attributes {
     let position = Attributes::of(&[
         (NFTA_PAYLOAD_BASE, header as u32),
@@ -768,7 +773,8 @@ fn payload(header: Header, offset: u32, length: u32) -> Attributes {
     position.number(NFTA_PAYLOAD_LEN, length)
 }
 
-/// NAT to the loaded address.
+/// The attributes of an nftables `nat` expression that translates to the address in the first
+/// register. `kind` selects SNAT or DNAT.
 fn nat(kind: u32, version: Version) -> Attributes {
     let nat = Attributes::of(&[
         (NFTA_NAT_TYPE, kind),
@@ -781,7 +787,7 @@ fn named_set(name: &str) -> Attributes {
     Attributes::new().name(NFTA_LOOKUP_SET, name)
 }
 
-/// A constant in a rule or in a set.
+/// Encodes `bytes` as a constant for an nftables rule or set.
 pub(super) fn value(bytes: &[u8]) -> Attributes {
     Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
 }

@@ -13,7 +13,7 @@ const IPV4_CHECKSUM: u32 = 10;
 /// What differs between the packets of IPv4 and IPv6.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Version {
-    /// The value of [`Meta::Family`].
+    /// The netfilter protocol family of this IP version, as [`Meta::Family`] loads it.
     pub(crate) family: u8,
     pub(crate) ether_type: [u8; 2],
     /// The nftables type of an address, and its length in bytes.
@@ -117,12 +117,12 @@ impl Version {
         Rule::new().meta_is(Meta::EtherType, &self.ether_type)
     }
 
-    /// Loads the source address.
+    /// Extends `rule` to load the packet's source address into the first registers.
     pub(crate) fn source(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.source_offset, self.address.1, 0)
     }
 
-    /// Loads the destination address.
+    /// Extends `rule` to load the packet's destination address into the first registers.
     pub(crate) fn destination(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.destination_offset, self.address.1, 0)
     }
@@ -158,8 +158,8 @@ impl Version {
         .load(Header::Transport, 2, 2, register + self.next_register())
     }
 
-    /// Loads the source and then the destination, as a key of the type
-    /// [`connection`](Self::connection).
+    /// Extends `rule` to load the packet's source and then its destination, each with its port, as
+    /// a set key of the type [`connection_key_type`](Self::connection_key_type).
     pub(crate) fn load_connection(self, rule: Rule) -> Rule {
         self.destination_and_port(self.source_and_port(rule, 0), self.next_register() + 1)
     }
@@ -171,7 +171,7 @@ impl Version {
         rule.bytes_are(Header::Network, offset, &(header + length).to_be_bytes())
     }
 
-    /// Loads the TTL.
+    /// Extends `rule` to load the packet's TTL or hop limit into the first register.
     pub(crate) fn ttl(self, rule: Rule) -> Rule {
         rule.load(Header::Network, self.ttl_offset, 1, 0)
     }

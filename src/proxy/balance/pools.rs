@@ -114,14 +114,14 @@ impl Demand {
 }
 
 impl PoolTable {
-    pub(crate) fn new(pools: Vec<BalancedPool>, streaks: Streaks, version: u64) -> Self {
+    pub(crate) fn new(pools: Vec<BalancedPool>, unanswered: Streaks, version: u64) -> Self {
         let mut targets = pools.iter().flat_map(|service| &service.targets);
         let has_limits = targets.any(|(target, _)| target.max_connections.is_some());
         Self {
             services: pools,
             has_limits,
             version,
-            streaks,
+            streaks: unanswered,
         }
     }
 

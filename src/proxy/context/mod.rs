@@ -313,12 +313,12 @@ impl WorkerContext {
                     .backend(target.backend)
                     .cloned()
                     .unwrap_or_default();
-                let streak = self.pools.streaks.get(&target.endpoint());
+                let unanswered = self.pools.streaks.get(&target.endpoint());
                 Arc::new(TargetCounters {
                     endpoint: target.endpoint(),
                     backend,
                     load,
-                    streak: streak.cloned().unwrap_or_default(),
+                    streak: unanswered.cloned().unwrap_or_default(),
                 })
             });
         counters.backend.connections.add(1);

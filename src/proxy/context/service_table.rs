@@ -206,8 +206,8 @@ impl ServiceTable {
             balanced.push(pool);
         }
         let version = self.pools.version + 1;
-        let streaks = self.streaks().map(|(id, streak)| (id, Arc::clone(streak)));
-        self.pools = Arc::new(PoolTable::new(balanced, streaks.collect(), version));
+        let unanswered = self.streaks().map(|(id, streak)| (id, Arc::clone(streak)));
+        self.pools = Arc::new(PoolTable::new(balanced, unanswered.collect(), version));
         Arc::clone(&self.pools)
     }
 

@@ -18,7 +18,7 @@ pub struct Streak {
     pub connections: u64,
 }
 
-/// A [`Streak`] that all workers share. While the server replies, they only read it.
+/// An [`UnansweredStreak`] that all workers share. While the server replies, they only read it.
 #[derive(Debug, Default)]
 pub(crate) struct SharedStreak {
     number: AtomicU64,
@@ -37,7 +37,7 @@ impl SharedStreak {
         }
     }
 
-    /// `None` if the streak is empty.
+    /// The current streak of unanswered connections; `None` if it is empty.
     pub(crate) fn get(&self) -> Option<Streak> {
         let connections = self.connections.load(Relaxed);
         let number = self.number.load(Relaxed);

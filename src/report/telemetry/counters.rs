@@ -107,7 +107,7 @@ counters! {
         "chinthe_gossip_convergence_seconds",
         "Time until operator overrides from other nodes arrived here. As exact as the nodes' clocks agree.")
         // The buckets cover both cases: a change is sent to all members at once, and a member that
-        // misses it gets it in one of the next gossip rounds.
+        // misses it gets it in one of the next gossip intervals.
         .buckets(vec![0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0]);
 }
 

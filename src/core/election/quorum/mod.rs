@@ -46,9 +46,9 @@ const LONGEST_RETRY: Duration = Duration::from_millis(20);
 /// A configuration has at most 1,000.
 const MAX_ADDRESSES: usize = 8192;
 
-/// The term in vote requests for addresses that a reload has added, and that are not part of a hold
-/// yet. When a holder releases a VIP, the voters withdraw their votes up to the term of that hold.
-/// This term is higher than any hold, so these votes stay.
+/// The term (number of a hold) in vote requests for addresses that a reload has added, and that are
+/// not part of a hold yet. When a holder releases a VIP, the voters withdraw their votes up to the
+/// term of that hold. This term is higher than that of any hold, so these votes stay.
 pub(crate) const NO_TERM: u32 = u32::MAX;
 
 /// One node's state in the majority vote: what it has promised to other nodes, and what they have
@@ -58,7 +58,7 @@ pub struct Quorum {
     me: MemberId,
     lists: OwnLists,
     grant_time: Duration,
-    /// The usual time between two requests.
+    /// The time between two vote requests while a majority answers them.
     request_interval: Duration,
     /// This node grants no vote before this time, because promises that it made before a restart
     /// may still be valid (R14 of `PROTOCOL.md`).
@@ -67,19 +67,19 @@ pub struct Quorum {
     /// The addresses that a reload has taken from their VIPs, and that the kernel may still have.
     /// This node keeps requesting their votes until they are gone (R23 of `PROTOCOL.md`).
     retired: BTreeSet<IpAddr>,
-    /// When the last request was sent. `None` if a new one is due at once.
+    /// When the last vote request was sent. `None` if a new one is due at once.
     requested_at: Option<Time>,
-    /// The timestamp in the last request, which identifies it; see
-    /// [`next_stamp`](Self::next_stamp).
+    /// The timestamp in the last vote request, by which the voters' replies refer to it; see
+    /// [`next_request_timestamp`](Self::next_request_timestamp).
     last_stamp: Time,
-    /// Until this time, a request that no majority has granted is repeated within milliseconds.
-    /// Afterwards it is repeated at the usual interval.
+    /// Until this time, a vote request that no majority has granted is repeated within
+    /// milliseconds. Afterwards it is repeated at the usual interval.
     urgent_until: Time,
-    /// The number of requests since this node last asked for something new. The delay of a retry
-    /// grows with it.
+    /// The number of vote requests since this node last began to request another address or term.
+    /// The delay of a retry grows with it.
     attempts: u32,
-    /// The addresses whose votes this node doesn't need after all. The next request gives them
-    /// back.
+    /// The addresses whose votes this node has requested, but doesn't need any more. The next vote
+    /// request gives them back to the voters.
     unused: Vec<IpAddr>,
 }
 
@@ -164,9 +164,9 @@ impl Quorum {
         self.requested_at = None;
     }
 
-    /// Marks the requested addresses that a reload has taken from their VIP as retired: their votes
-    /// are kept until the kernel has lost them (R23 of `PROTOCOL.md`). `vips` has the VIP of each
-    /// configured address.
+    /// Marks as retired each address that this node requests votes for, and that a reload has
+    /// removed from its VIP. The node keeps those votes until a new guard has removed the address
+    /// from the kernel (R23 of `PROTOCOL.md`). `vips` has the VIP of each configured address.
     pub(crate) fn retire_other_addresses(&mut self, vips: &BTreeMap<IpAddr, VipId>) {
         let has_left = |(address, votes): &(&IpAddr, &Votes)| {
             let requested = votes.requested_for();
@@ -198,13 +198,15 @@ impl Quorum {
         &self.lists.current
     }
 
-    /// When this node begins to grant votes after its start (R14 of `PROTOCOL.md`).
+    /// When this node begins to grant votes after its start. Before that, promises that it made
+    /// before a restart may still be valid (R14 of `PROTOCOL.md`).
     pub(crate) fn grants_from(&self) -> Time {
         self.grants_from
     }
 
-    /// How many voters are alive or suspect, this node included. A voter doesn't count if its other
-    /// list would void its vote (R19 and R20 of `PROTOCOL.md`).
+    /// How many voters run (are alive or suspect), this node included. A voter doesn't count if its
+    /// configured list of voters differs from this node's in a way that would void its vote (R19
+    /// and R20 of `PROTOCOL.md`).
     pub fn count_present(&self, members: &Members, now: Time) -> usize {
         let others = members
             .alive_or_suspect(now)
@@ -213,8 +215,9 @@ impl Quorum {
             .count_votes(others.chain([(self.me, self.voters())]))
     }
 
-    /// Whether this node is missing from its own list, or gets no majority while it is missing from
-    /// the list of a voter (R19 of `PROTOCOL.md`).
+    /// Whether the configured lists of voters keep this node from holding a VIP. That is so if it
+    /// is missing from its own list, or if it is missing from a voter's list and can't get a
+    /// majority (R19 of `PROTOCOL.md`).
     pub(crate) fn is_unlisted(&self, members: &Members, now: Time) -> bool {
         let own = self.voters();
         let lists = || {
@@ -253,7 +256,8 @@ impl Quorum {
             .filter(|id| self.voters().contains(*id))
     }
 
-    /// The node to which this node has promised an address.
+    /// The node that has this node's vote for an address. `None` if there is none, or if that
+    /// promise has expired.
     pub fn promised_to(&self, address: IpAddr, now: Time) -> Option<MemberId> {
         self.addresses.get(&address)?.promised_to(now)
     }
@@ -323,6 +327,8 @@ impl Quorum {
     /// Records a member's grant for one of this node's vote requests.
     pub(crate) fn record_grant(&mut self, from: MemberId, grant: &Grant, now: Time) {
         let requested_at = Time::from_nanos(grant.requested_at);
+        // This node has sent no request with such a late timestamp, and the vote would last too
+        // long.
         if requested_at > now.max(self.last_stamp) {
             return;
         }
@@ -341,7 +347,8 @@ impl Quorum {
         }
     }
 
-    /// Records that a node has released a VIP: promises and grants for that term end.
+    /// Records that node `of` has released a VIP that it held in `term`. That ends this node's vote
+    /// for that hold. If `of` is this node, the votes that it has received end, too.
     pub(crate) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
         for votes in self.addresses.values_mut() {
             votes.record_resignation(of, vip, term);
@@ -351,8 +358,8 @@ impl Quorum {
         }
     }
 
-    /// Sets whether and why this node requests the votes for some addresses. `hold` is their VIP
-    /// and its term.
+    /// Sets whether this node requests the votes for `addresses`, and whether it does so to acquire
+    /// or to keep them. `hold` is their VIP, and the term (number) of the hold.
     pub(crate) fn set_intent(
         &mut self,
         addresses: &[IpAddr],
@@ -443,7 +450,8 @@ impl Quorum {
         now.max(self.last_stamp + Duration::from_nanos(1))
     }
 
-    /// When the next request is due, if this node needs votes.
+    /// When the next vote request is due. `None` if this node needs no votes, and has none to give
+    /// back.
     pub(crate) fn request_due_at(&self, now: Time) -> Option<Time> {
         if !self.unused.is_empty() {
             return Some(now);
@@ -473,7 +481,7 @@ impl Quorum {
         (FIRST_RETRY * 2_u32.pow(doublings)).min(LONGEST_RETRY)
     }
 
-    /// Whether a majority has granted everything that the last request asked for.
+    /// Whether a majority has granted all addresses that the last vote request asked for.
     fn is_answered(&self) -> bool {
         let Some(requested_at) = self.requested_at else {
             return false;
@@ -489,14 +497,15 @@ impl Quorum {
             .filter(|votes| votes.requested_for().is_some())
     }
 
-    /// When a grant expires for the node that has requested it. That is a little earlier than for
-    /// the voter.
+    /// When a vote that was requested at `requested_at` expires for the node that has requested it.
+    /// That is a little earlier than for the voter, because their clocks can run at different
+    /// rates.
     fn grant_end(&self, requested_at: Time, valid_for: Duration) -> Time {
         requested_at + grant_for_holder(valid_for.min(self.grant_time))
     }
 }
 
-/// The promises and grants that the new daemon of an upgrade inherits.
+/// The votes that this node has given and received, as the new daemon of an upgrade inherits them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedVotes {

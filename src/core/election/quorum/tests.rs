@@ -421,8 +421,8 @@ fn an_address_that_has_left_its_vip_is_requested_until_its_votes_are_returned() 
 fn a_member_that_requests_ever_new_addresses_fills_no_memory() {
     let mut one = node(1, 3);
     let mut voter = node(3, 3);
-    for round in 0..20 {
-        let numbers = round * 1000..(round + 1) * 1000;
+    for batch in 0..20 {
+        let numbers = batch * 1000..(batch + 1) * 1000;
         let addresses: Vec<IpAddr> = numbers.map(|n: u32| n.to_be_bytes().into()).collect();
         one.set_intent(&addresses, Intent::Acquire, (VIP, 1), at(0));
         request_votes(&mut one, &mut [&mut voter], at(0));

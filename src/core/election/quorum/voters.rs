@@ -32,7 +32,9 @@ impl Voters {
         self.count_votes(nodes.filter(|(_, list)| list.contains(candidate))) >= self.needed()
     }
 
-    /// How many of the votes of these `nodes` count for a node with this list.
+    /// How many of `nodes` have a vote that counts for a candidate with this list of voters. Each
+    /// node comes with its own list. Its vote counts if it is in this list, the two lists differ by
+    /// one node at most, and a differing list has a majority among `nodes`, too.
     pub(super) fn count_votes<'a>(
         &self,
         nodes: impl Iterator<Item = (MemberId, &'a Self)>,
@@ -64,8 +66,8 @@ impl Voters {
 #[serde(default)]
 pub(super) struct OwnLists {
     pub(super) current: Voters,
-    /// The former lists, each with the time until which a holder can still have grants that were
-    /// given under it.
+    /// The lists of voters that reloads have replaced, each with the time until which a holder can
+    /// still have votes that were given under it.
     former: Vec<(Voters, Time)>,
 }
 
@@ -85,8 +87,9 @@ impl OwnLists {
         self.former.push((old, grants_end));
     }
 
-    /// This node's present and recent lists of voters, except the `candidate`'s own list. Its vote
-    /// counts only together with a majority of each of them (R20 of `PROTOCOL.md`).
+    /// This node's present and recent lists of voters, except the one that equals the `candidate`'s
+    /// list. This node's vote counts only together with a majority of each of them (R20 of
+    /// `PROTOCOL.md`).
     pub(super) fn other_than(&self, candidate: &Voters, now: Time) -> Vec<Voters> {
         let recent = self.former.iter().filter(|(_, until)| now < *until);
         let lists = recent.map(|(list, _)| list).chain([&self.current]);
@@ -100,33 +103,35 @@ impl OwnLists {
 #[serde(default)]
 pub struct KnownLists {
     pub(super) own: Voters,
-    /// The list of each node, including this one.
+    /// The configured list of voters of each running node, including this one.
     pub(super) by_node: BTreeMap<MemberId, Voters>,
-    /// The nodes that grant no votes yet (R14 of `PROTOCOL.md`).
+    /// The nodes that have just started, and so grant no votes yet (R14 of `PROTOCOL.md`).
     pub(super) starting: BTreeSet<MemberId>,
 }
 
 /// Why a running node can't change its list of voters (R21 of `PROTOCOL.md`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChangeError {
-    /// The old and the new list differ by more than one node.
+    /// The old and the new list of voters differ by more than one node.
     TooLarge,
     /// The previous change of the list has not reached a majority of the voters yet.
     Unfinished {
-        /// The voters that are silent, or have neither the present list nor the new one.
+        /// The voters that are silent, or that have neither the present list of voters nor the new
+        /// one.
         lagging: Vec<MemberId>,
     },
     /// The added voter doesn't run, or can't vote yet.
     NewVoterAbsent(MemberId),
-    /// No majority of the new list runs and can vote.
+    /// The nodes that run and can vote are no majority of the new list of voters.
     NoMajority {
-        /// The voters of the new list that don't.
+        /// The voters of the new list that don't run, can't vote yet, or have neither the present
+        /// list nor the new one.
         absent: Vec<MemberId>,
     },
 }
 
 impl KnownLists {
-    /// Whether a node runs, with any list.
+    /// Whether `node` is this node or a responsive member, regardless of its list of voters.
     pub fn is_running(&self, node: MemberId) -> bool {
         self.by_node.contains_key(&node)
     }

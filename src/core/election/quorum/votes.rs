@@ -19,18 +19,20 @@ pub(super) struct Votes {
     received: BTreeMap<MemberId, Vote>,
 }
 
-/// This node's promise to grant the address to no other node.
+/// This node's vote for one node as the holder of an address. Until it expires, this node votes for
+/// no other node.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Promise {
     to: MemberId,
-    /// The daemon process that has the promise. After a restart the same node has to wait like any
-    /// other, because its old guard may still hold the VIP.
+    /// The id of the run of the daemon that has this node's vote. After a restart the same node has
+    /// to wait like any other, because its old guard may still hold the VIP.
     incarnation: Incarnation,
-    /// The VIP to which the address belongs on the promised node, and its term, by the latest
-    /// request.
+    /// The VIP to which the address belongs on the node that has this vote, and the term (number)
+    /// of its hold, according to its latest request.
     hold: (VipId, u32),
-    /// The time of the latest request that this promise has granted, by the requester's clock.
+    /// The timestamp of the latest vote request that this node has granted with this promise, in
+    /// nanoseconds of the requester's clock.
     requested_at: u64,
     until: Time,
 }
@@ -57,7 +59,8 @@ pub(super) struct Vote {
 }
 
 impl Votes {
-    /// Promises the address to a node until `until`. Returns `false` if another node has a promise.
+    /// Gives this node's vote for the address to node `to` until `until`, or renews it. Returns
+    /// `false` if the vote is still promised to another node, or to an earlier daemon of that node.
     pub(super) fn promise(
         &mut self,
         to: MemberId,
@@ -90,8 +93,8 @@ impl Votes {
         }
     }
 
-    /// Ends the promise to a candidate that gives the vote back, unless a later request of that
-    /// candidate has renewed it.
+    /// Frees this node's vote for the address when the candidate that has it gives it back. The
+    /// vote stays if a request of that candidate after `requested_at` has renewed it.
     pub(super) fn end_unused_promise(
         &mut self,
         from: MemberId,
@@ -104,7 +107,8 @@ impl Votes {
         });
     }
 
-    /// Ends the promise to a node that has resigned from the promised term, or from a later one.
+    /// Frees this node's vote for the address if node `of` has it, and has resigned from the hold
+    /// that the vote was for, or from a later one.
     pub(super) fn record_resignation(&mut self, of: MemberId, vip: VipId, term: u32) {
         self.promise.take_if(|known| {
             let (known_vip, known_term) = known.hold;
@@ -136,12 +140,14 @@ impl Votes {
         before
     }
 
-    /// The VIP and the term for which this node requests the address.
+    /// The VIP and the term (number of the hold) for which this node requests votes on the address.
+    /// `None` if it requests none.
     pub(super) fn requested_for(&self) -> Option<(VipId, u32)> {
         self.request.map(|request| request.hold)
     }
 
-    /// Whether this node requests the address, or has promised it.
+    /// Whether this record is still needed: this node requests votes on the address, or has given
+    /// its own vote and that has not expired.
     pub(super) fn is_in_use(&self, now: Time) -> bool {
         self.request.is_some() || self.promised_to(now).is_some()
     }
@@ -162,8 +168,9 @@ impl Votes {
         }
     }
 
-    /// Records that this node has left the list of voters `list`. The votes so far count only
-    /// together with a majority of that list, and grants for requests before `since` are ignored.
+    /// Records that a reload has replaced this node's list of voters `list`. The votes so far count
+    /// only together with a majority of that list, and votes for requests before `since` are
+    /// ignored.
     pub(super) fn record_former_list(&mut self, list: &Voters, since: Time) {
         for vote in self.received.values_mut() {
             vote.other_lists.push(list.clone());
@@ -188,7 +195,7 @@ impl Votes {
         voters.majority_until(counted)
     }
 
-    /// The members that grant the address now.
+    /// The nodes whose vote for this node as the holder of the address has not expired.
     pub(super) fn granted_by(&self, now: Time) -> impl Iterator<Item = MemberId> {
         self.received
             .iter()

@@ -1,7 +1,8 @@
 //! The timeline: the events of all nodes, as the background thread stores and exchanges them.
 //!
-//! Events are not values of gossip, but messages on its channel. So they never queue before an
-//! override or a health view, and they outlast the node that has sent them.
+//! Events travel as separate messages on the gossip channel, not as gossip key-value pairs. So they
+//! never delay an operator's override or a health check result, and they remain available after the
+//! node that sent them is gone.
 
 mod replica;
 
@@ -20,14 +21,18 @@ use chinthe_report::admin::EventLog;
 use chinthe_report::telemetry::{Record, log};
 use chinthe_wire::random;
 
-/// The shortest time between two pushes of this node's events.
+/// The shortest time between two messages in which this node sends its new events to the other
+/// members.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);
-/// A message that seems to have been on its way for longer than this is ignored.
+/// A peer's message with events is ignored if its send time differs from its arrival by more than
+/// this, after correction for the offset of the peer's clock. That offset is then probably wrong.
 const LONGEST_TRANSIT: SignedDuration = SignedDuration::from_secs(1);
-/// How many messages of peers can wait. A later request repairs the loss of further ones.
+/// How many messages from peers can wait for the timeline's task. Further ones are dropped, and the
+/// task requests the missing events later.
 const QUEUE_MESSAGES: usize = 256;
 
-/// The control loop's handle for the timeline.
+/// The control loop's handle for the timeline: the log of all nodes' events, which a background
+/// task stores and exchanges with the other members.
 pub(crate) struct Timeline {
     pub(crate) log: EventLog,
     inherited: Option<oneshot::Sender<String>>,
@@ -44,7 +49,8 @@ struct Received {
 
 impl Timeline {
     /// Returns the handle, and the task that stores and exchanges the events. The task begins after
-    /// [`inherit`](Self::inherit). `publish` gets a key and its value for gossip.
+    /// [`inherit_events`](Self::inherit_events). It calls `publish` with a key and a value to
+    /// gossip.
     pub(crate) fn new(
         node: String,
         own: log::Events,
@@ -77,13 +83,15 @@ impl Timeline {
         (timeline, run)
     }
 
-    /// Sets the events of the old daemon. Only the first call counts.
+    /// Passes the events of the previous daemon in an upgrade, one line of JSON each, to the
+    /// timeline's task, which then starts. Only the first call has an effect.
     pub(crate) fn inherit(&mut self, lines: String) {
         // The send fails only if the background thread has ended.
         let _ = self.inherited.take().map(|inherited| inherited.send(lines));
     }
 
-    /// Exchanges events with the members of `directory` from now on.
+    /// Sets the peers with which the timeline exchanges events: the members in gossip's `directory`
+    /// that have not left and that support the exchange.
     pub(crate) fn set_peers(&self, directory: &Directory) {
         let running = directory.members.values().filter(|entry| !entry.has_left());
         let peers = running.filter_map(|entry| {
@@ -96,7 +104,8 @@ impl Timeline {
         self.peers.send_replace(peers.collect());
     }
 
-    /// Passes on the message of a peer whose wall clock is `ahead` of this node's. Never blocks.
+    /// Queues a peer's message for the timeline's task, or drops it if the queue is full. `ahead`
+    /// is how far the peer's wall clock is ahead of this node's. Never blocks.
     pub(crate) fn receive(&self, from: SocketAddr, message: Vec<u8>, ahead: SignedDuration) {
         // See `QUEUE_MESSAGES`.
         let _ = self.messages.try_send(Received {
@@ -163,7 +172,8 @@ impl Task {
         self.replica.add_own(record);
     }
 
-    /// Moves the stored events along with a step of the wall clock, so that new ones come after them.
+    /// Detects a step of this node's wall clock, and shifts the times of the stored events by the
+    /// same amount, so that new events still sort after them.
     fn follow_clock(&mut self) {
         let before = Instant::now();
         let (wall, now) = (Timestamp::now(), Instant::now());
@@ -201,8 +211,8 @@ impl Task {
         }
     }
 
-    /// Sends a message after the time of the wall clock that its events refer to: microseconds since
-    /// the epoch, in eight bytes.
+    /// Sends a message to the `recipients`, prefixed with the send time on the wall clock that its
+    /// events refer to: microseconds since the epoch, in eight bytes, little-endian.
     fn send(&self, message: &[u8], recipients: &[SocketAddr]) {
         let (wall, woke_at) = self.clocks;
         let elapsed = SignedDuration::try_from(woke_at.elapsed()).unwrap_or_default();
@@ -231,7 +241,8 @@ impl Task {
     }
 }
 
-/// Pushes the last events of a node that stops: they explain why its VIPs have moved.
+/// Sends a stopping node's last events to the other members, because these events explain why its
+/// VIPs have moved.
 impl Drop for Task {
     fn drop(&mut self) {
         self.store_queued_events();

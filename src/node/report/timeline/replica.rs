@@ -24,12 +24,12 @@ use chinthe_config::is_name;
 use chinthe_report::admin::{EventLog, VersionVector};
 use chinthe_report::telemetry::Record;
 
-/// The bytes of JSON that the events of one message have at most. Compressed, they need a few
+/// The maximum size of all events in one message, in bytes of JSON. Compressed, they need a few
 /// datagrams.
 const MAX_BATCH_LENGTH: usize = 12_000;
-/// The bytes of JSON that one event has at most.
+/// The maximum size of one event from a peer, in bytes of JSON. A larger event is dropped.
 const MAX_EVENT_LENGTH: usize = 4000;
-/// A longer text in an event is cut to this many characters.
+/// The maximum length of a text field in an event, in characters. A longer text is truncated.
 const MAX_TEXT_LENGTH: usize = 400;
 
 type Document = Map<String, Value>;
@@ -37,37 +37,40 @@ type Document = Map<String, Value>;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {
-    /// The sender's next own events.
+    /// New events that have happened on the sender, which it sends to all members without a
+    /// request.
     Push(Vec<Document>),
     Request(VersionVector),
     Reply {
         events: Vec<Document>,
-        /// The sender's fingerprint.
+        /// The hash of the sender's version vector, which identifies the set of events that it has.
         fingerprint: u64,
         has_more: bool,
     },
 }
 
-/// A member that exchanges events. One of version 0.6.0 doesn't.
+/// Another member with which this node exchanges events. Members of version 0.6.0 don't take part.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
-    /// The fingerprint that the member has published.
+    /// The hash that the member has published by gossip to identify the set of events that it has.
     pub(crate) fingerprint: u64,
-    /// Gossip has had heartbeats of the member lately.
+    /// Whether gossip has received heartbeats of the member lately.
     pub(crate) is_live: bool,
 }
 
 pub(super) struct Replica {
     node: String,
     run: u64,
-    /// The sequence number of this run's last event.
+    /// The sequence number of the last event that this daemon has created since its start.
     sequence: u64,
-    /// The sequence number of this run's last event that was pushed.
+    /// The sequence number of this daemon's last event that has been sent to the other members.
     pushed: u64,
     pub(super) log: EventLog,
-    /// The fingerprint that each peer had when this node got all its events. Two replicas can differ
-    /// for good, if one has dropped an old run.
+    /// For each peer, its fingerprint (the hash of its version vector) when this node last fetched
+    /// all its events. No further request goes to the peer until that changes. Comparing with the
+    /// own fingerprint is not enough: two replicas differ permanently if one has dropped the events
+    /// of an old daemon.
     fetched: BTreeMap<SocketAddr, u64>,
 }
 
@@ -107,7 +110,8 @@ impl Replica {
         self.log.push(record);
     }
 
-    /// A hash of the version vector. Nodes with the same one have nothing to send each other.
+    /// A hash of the version vector, which has the highest stored sequence number for each run of a
+    /// daemon. Nodes with the same hash have no events to send each other.
     pub(super) fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.log.versions().hash(&mut hasher);
@@ -118,7 +122,8 @@ impl Replica {
         self.pushed < self.sequence
     }
 
-    /// The message for all peers with this node's next events.
+    /// Encodes the next batch of this node's unsent events as a message for all peers, and records
+    /// them as sent.
     pub(super) fn next_push(&mut self) -> Vec<u8> {
         let is_new = |run, sequence| run == self.run && sequence > self.pushed;
         let (records, has_more) = self.log.select(is_new, MAX_BATCH_LENGTH);
@@ -131,8 +136,9 @@ impl Replica {
         ))
     }
 
-    /// A request to one of the `peers` that may have events which this node lacks. `random` chooses
-    /// among them.
+    /// Chooses one of the `peers` that may have events which this node lacks, and returns its
+    /// address with an encoded request for them. `random` makes the choice. `None` if there is no
+    /// such peer.
     pub(super) fn next_request(
         &mut self,
         peers: &[Peer],
@@ -157,7 +163,8 @@ impl Replica {
         encode(&Message::Request(self.log.versions()))
     }
 
-    /// Handles the message of a peer whose clock is `ahead` of this node's. Returns the answer.
+    /// Handles a peer's message: stores the events in it, or answers a request. `ahead` is how far
+    /// the peer's wall clock is ahead of this node's. Returns the message to send back, if any.
     pub(super) fn receive(
         &mut self,
         from: SocketAddr,
@@ -216,7 +223,8 @@ fn encode(message: &Message) -> Vec<u8> {
     serde_json::to_vec(message).expect("text and numbers can be written as JSON")
 }
 
-/// The valid events of a peer, with their times on this node's clock.
+/// Parses the events from a peer, drops the invalid ones, and converts their times to this node's
+/// wall clock. `ahead` is how far the peer's clock is ahead.
 fn read_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> Vec<Record> {
     let read = |event: Document| {
         let fields = event.into_iter().filter_map(|(name, value)| match value {
@@ -233,7 +241,8 @@ fn read_events(events: Vec<Document>, ahead: SignedDuration, now: Timestamp) -> 
     events.into_iter().filter_map(read).collect()
 }
 
-/// Cuts a text, and replaces all but printable ASCII, as in the other values of gossip.
+/// Truncates a text to `MAX_TEXT_LENGTH` characters, and replaces each that is not printable ASCII
+/// with `?`, as in the values of gossip.
 fn printable(text: &str) -> String {
     let filter = |c: char| {
         if c == ' ' || c.is_ascii_graphic() {

@@ -22,7 +22,7 @@ const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 /// Finds and removes VIP addresses that other programs have added on this machine.
 pub(crate) struct ForeignAddresses {
     reporter: Reporter,
-    /// When the next search is due.
+    /// When the guard next searches for VIP addresses that other programs have added.
     pub(crate) check_at: Option<Time>,
     /// For each VIP, the recent times at which another program has added one of its addresses.
     additions: Vec<Vec<Time>>,
@@ -61,6 +61,7 @@ impl ForeignAddresses {
             }
         };
         for address in all.iter().filter(|address| !address.is_lease) {
+            // Skip a VIP whose address owner (priority 255) is this node: the address is its own.
             let Some(vip) = interfaces
                 .vip_with(address.ip)
                 .filter(|vip| !vips[*vip].config.is_owner)

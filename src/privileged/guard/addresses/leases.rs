@@ -16,28 +16,34 @@ use chinthe_config::Route;
 use chinthe_core::Mac;
 use chinthe_core::guard::{Guard, GuardEvent, InterfaceIndex, Part, Report, VipIndex};
 
-/// Adds, renews and removes addresses, and passes the results to the guard.
+/// Adds, renews and removes the VIPs' addresses in the kernel, and passes the results to the
+/// guard's state machine. Each address is a *lease*: the kernel removes it unless it is renewed.
 pub(crate) struct Leases {
     reporter: Reporter,
-    /// The lease of each VIP, in the order of the guard's VIPs.
+    /// The addresses and the next hop that are installed for each VIP, in the order of the guard's
+    /// VIPs.
     vips: Vec<Lease>,
     /// Addresses that the previous guard had on another interface, or for a VIP that a reload has
     /// removed. This guard removes them.
     former_addresses: Vec<IpAddr>,
     routes: Routes,
-    /// Why the kernel has refused a route at the last renewal.
+    /// The error with which the kernel has refused a VIP's route at the last renewal of the
+    /// addresses.
     refused_route: Option<String>,
-    /// The renewal that the kernel has not finished yet.
+    /// The task that renews the lifetimes of the VIPs' addresses, while the kernel has not finished
+    /// it.
     renewal: Option<JoinHandle<Refusals>>,
 }
 
-/// What the kernel has while this node holds or drains a VIP.
+/// The addresses and the next hop that the kernel has for one VIP, while this node holds the VIP or
+/// still serves its old connections.
 #[derive(Clone, Default)]
 struct Lease {
-    /// The VIP's addresses that are leased. Those of an IP version for which the interface is
-    /// unusable are left out.
+    /// The VIP's addresses that the guard has added to the kernel and renews. Those of an IP
+    /// version for which the interface is unusable are left out.
     addresses: Vec<IpAddr>,
-    /// The MAC address of the next node in the ring, for which a next hop is installed.
+    /// The MAC address of the node that gets the VIP's packets if this node doesn't have their
+    /// connection: the next node in the ring. A next hop is installed for it.
     next: Option<Mac>,
 }
 
@@ -78,7 +84,8 @@ impl Leases {
         }
     }
 
-    /// Starts to renew the leases of these VIPs. The guard's loop continues while the kernel works.
+    /// Starts to renew the lifetimes of these VIPs' addresses and routes. The guard's loop
+    /// continues while the kernel works.
     pub(crate) fn renew(&mut self, vips: &[VipIndex], guard: &mut Guard, interfaces: &Interfaces) {
         if vips.is_empty() {
             self.report_route(None);
@@ -172,6 +179,7 @@ impl Leases {
             self.routes
                 .remove(&guard.vips()[*vip].config, false, &mut batch);
         }
+        // Keep the addresses of a routed VIP whose route has to stay announced without a hold.
         let vips = vips
             .iter()
             .filter(|vip| !guard.vips()[**vip].is_routed_without_hold());
@@ -350,8 +358,9 @@ impl Leases {
 }
 
 impl Lease {
-    /// Adds the changes to `batch` that install the next hop to the ring's next node, and remove
-    /// the one to the previous next node.
+    /// Adds the changes to `batch` that install a next hop for the node `next`, and remove the next
+    /// hop of the previous one. That node gets the VIP's packets of connections that this node
+    /// doesn't have.
     fn route_to(&mut self, next: Option<Mac>, is_routed: bool, interface: u32, batch: &mut Batch) {
         let before = std::mem::replace(&mut self.next, next).filter(|before| Some(*before) != next);
         let versions = [IpAddr::is_ipv4, IpAddr::is_ipv6];
@@ -374,7 +383,7 @@ impl Lease {
     }
 }
 
-/// The VIPs that have one of the refused addresses.
+/// The VIPs that have an address whose change the kernel has refused.
 fn vips_with(refused: &Refusals, guard: &Guard) -> Vec<VipIndex> {
     let has_one = |vip: &VipIndex| {
         guard.vips()[*vip]

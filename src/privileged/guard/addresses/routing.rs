@@ -30,13 +30,15 @@ pub(crate) struct Routing {
     reporter: Reporter,
     table_numbers: Range<u32>,
     read_at: Time,
-    /// Something may have changed since the last read.
+    /// The kernel's routes or neighbours may have changed since the last read, so the next read
+    /// comes early.
     is_outdated: bool,
     running: Option<JoinHandle<io::Result<Survey>>>,
     survey: Survey,
     /// At least one read of the kernel's tables has finished.
     has_result: bool,
-    /// The last read or change has failed, and the guard has reported that.
+    /// The last read of the kernel's routing tables, or the last change of the source routing, has
+    /// failed. The guard has reported that already.
     has_failed: bool,
 }
 
@@ -62,12 +64,13 @@ impl Routing {
         }
     }
 
-    /// Reads the tables again soon.
+    /// Schedules an early read of the kernel's routing and neighbour tables.
     pub(crate) fn mark_outdated(&mut self) {
         self.is_outdated = true;
     }
 
-    /// When [`start_if_due`](Self::start_if_due) is due. A regular read waits for the guard's tick.
+    /// When [`start_if_due`](Self::start_if_due) has to read the kernel's routing tables early.
+    /// `None` if only the periodic read is pending, which needs no timer of its own.
     pub(crate) fn deadline(&self) -> Option<Time> {
         (self.running.is_none() && self.is_outdated).then(|| self.read_at + MIN_INTERVAL)
     }
@@ -133,7 +136,7 @@ impl Routing {
         self.has_result
     }
 
-    /// The gateways behind an interface.
+    /// The gateways that the kernel's routes reach through the interface with this index.
     pub(crate) fn gateways(&self, interface: u32) -> impl Iterator<Item = IpAddr> {
         self.survey
             .gateways
@@ -142,7 +145,7 @@ impl Routing {
             .map(|(_, gateway)| *gateway)
     }
 
-    /// The kernel's neighbours on an interface.
+    /// The IP and MAC addresses in the kernel's neighbour table for the interface with this index.
     pub(crate) fn neighbours(&self, interface: u32) -> impl Iterator<Item = (IpAddr, Option<Mac>)> {
         self.survey
             .neighbours

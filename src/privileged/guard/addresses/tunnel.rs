@@ -20,7 +20,8 @@ use chinthe_config::TUNNEL;
 use chinthe_core::Time;
 use chinthe_core::guard::{Part, Report};
 
-/// The pause after the kernel has refused a change.
+/// How long the guard waits before it tries again, after the kernel has refused a change of the
+/// tunnel.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The priority of the tunnel's nftables chains. They run before those of firewalls.
 const PRIORITY: i32 = -320;
@@ -38,8 +39,8 @@ pub(crate) struct Tunnel {
     reporter: Reporter,
     /// The addresses of the VIPs with `announce = "route"`.
     vips: Vec<IpAddr>,
-    /// The addresses of the other nodes. `None` until the daemon has sent them; until then the
-    /// peers of an earlier guard stay in the kernel.
+    /// The addresses of the other nodes, which are the tunnel's remote ends. `None` until the
+    /// daemon has sent them; until then the peers of an earlier guard stay in the kernel.
     peers: Option<BTreeSet<IpAddr>>,
     /// The index of the tunnel interface, and the peers that were added to it.
     installed: (u32, BTreeSet<IpAddr>),
@@ -127,6 +128,7 @@ impl Tunnel {
             self.replace(interfaces.node, tables, &mut batch);
             return self.apply(batch, &interfaces.kernel).await;
         };
+        // Add all peers again: a new interface has none, and after a refusal some may be missing.
         if self.installed.0 != link.index || self.retry_at.is_some() {
             self.installed = (link.index, BTreeSet::new());
         }
@@ -166,8 +168,8 @@ impl Tunnel {
         tunnel::start(batch);
     }
 
-    /// Writes the tunnel's nftables table and its spare table for the node's address. `None`
-    /// removes both.
+    /// Writes the nftables table that protects the tunnel, and its spare copy that survives
+    /// `nft flush ruleset`. `node` is this node's address; `None` removes both tables.
     fn set_rules(&self, node: Option<IpAddr>, tables: &mut Tables) {
         let peers: Vec<IpAddr> = self.peers.iter().flatten().copied().collect();
         let content = |name: &TableName| match node {

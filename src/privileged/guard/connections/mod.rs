@@ -14,7 +14,8 @@ use crate::guard::reporter::Reporter;
 use crate::netlink::requests::task_result;
 use chinthe_core::guard::{GuardVip, GuardedVip, Report, Reset, VipIndex, VipReport};
 
-/// The report for each VIP, and the first error.
+/// The result of counting and resetting TCP connections: a report with the count for each VIP, and
+/// the first error.
 struct Counts {
     reports: Vec<Report>,
     result: io::Result<()>,
@@ -22,13 +23,13 @@ struct Counts {
 
 #[derive(Default)]
 pub(crate) struct Connections {
-    /// The resets that wait for the thread, by VIP. The thread reads the sockets once for all of
-    /// them.
+    /// For each VIP, which of its TCP connections have to be reset. These orders wait for the
+    /// worker thread, which reads the kernel's sockets once for all of them.
     ordered: BTreeMap<VipIndex, Reset>,
     pub(super) daemon_user: Option<u32>,
     running: Option<JoinHandle<Counts>>,
-    /// An error was reported already. Later ones are not, because the same error would repeat each
-    /// second.
+    /// An error in counting or resetting connections was reported already. Later ones are not,
+    /// because the same error would repeat each second.
     has_failed: bool,
 }
 

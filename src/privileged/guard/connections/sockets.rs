@@ -18,7 +18,7 @@ use chinthe_core::TcpConnection;
 use chinthe_core::guard::{GuardVip, Reset};
 use chinthe_wire::path_check;
 
-/// The types of the messages, from `linux/sock_diag.h`.
+/// The netlink message types that list and destroy sockets, from `linux/sock_diag.h`.
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
 /// The attribute with a socket's options, and the bit of `IP_TRANSPARENT` in its first byte
@@ -31,8 +31,9 @@ const INET_DIAG_SKV6ONLY: u16 = 11;
 const INET_DIAG_INFO: u16 = 2;
 /// The byte of a request that selects its attributes: `idiag_ext`, after the netlink header.
 const EXTENSIONS_OFFSET: usize = 18;
-/// How much of a dump [`last_served`] reads, because the control loop waits for it. That is some
-/// thousands of sockets.
+/// How many netlink packets of a socket dump [`time_since_last_client_data`] reads for each IP
+/// version, which is some thousands of sockets. The limit exists because the control loop waits for
+/// the result.
 const SAMPLE_PACKETS: usize = 64;
 const PACKET_LENGTH: usize = 32 << 10;
 /// The lengths of `inet_diag_sockid` and of `inet_diag_msg`.
@@ -51,7 +52,7 @@ const CLOSING: u8 = 11;
 /// `CLOSED`.
 const STATES: u32 = ((2 << CLOSING) - 1) & !(1 << TIME_WAIT | 1 << CLOSED);
 
-/// A socket, as the kernel describes it.
+/// A TCP socket of any program, as `sock_diag` describes it.
 #[derive(Debug, Clone)]
 struct Socket {
     family: u8,
@@ -76,9 +77,9 @@ struct Socket {
 /// A listening TCP socket of any program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TcpListenerState {
-    /// Where it listens. A socket for both IP versions has an entry for each.
+    /// The address and port of the listener. A socket for both IP versions has an entry for each.
     pub address: SocketAddr,
-    /// Its accept queue is full, so the kernel drops the SYNs of new clients.
+    /// The listener's accept queue is full, so the kernel drops the SYNs of new clients.
     pub is_full: bool,
 }
 
@@ -246,8 +247,9 @@ impl Socket {
         })
     }
 
-    /// Whether `reset` applies to this connection. A transparent socket without an owner may be the
-    /// proxy's, so it is treated like those at `local_ports`.
+    /// Whether the order `reset` selects this connection, which depends on whether its port is one
+    /// of the VIP's `local_ports`. A transparent socket without an owner may be the proxy's, so it
+    /// is treated like those at `local_ports`.
     fn gets(&self, reset: Reset, vip: &GuardVip) -> bool {
         let may_be_proxy = self.is_transparent && self.is_orphan;
         if may_be_proxy || vip.local_ports.contains(&self.local.port()) {
@@ -262,17 +264,17 @@ impl Socket {
     }
 }
 
-/// The sockets with a VIP at one end.
+/// A snapshot of the host's TCP sockets whose local or remote address is a VIP.
 pub(super) struct Sockets {
     kernel: OwnedFd,
     all: Vec<Socket>,
-    /// The ports of all listeners.
+    /// The ports of all TCP listeners on this host.
     listening: BTreeSet<u16>,
 }
 
 impl Sockets {
-    /// Reads the sockets from the kernel. That takes some milliseconds, and longer with many
-    /// connections.
+    /// Reads from the kernel the TCP sockets that have one of `vips` at either end. That takes some
+    /// milliseconds, and longer with many connections.
     pub(super) fn read(vips: &BTreeSet<IpAddr>) -> io::Result<Self> {
         let mut all = Vec::new();
         let mut listening = BTreeSet::new();

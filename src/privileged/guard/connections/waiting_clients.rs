@@ -29,8 +29,9 @@ const BURST_PAUSE: Duration = Duration::from_millis(40);
 const MAX_SEGMENTS: usize = 1500;
 const PERIOD: Duration = Duration::from_millis(100);
 
-/// With more lists than this, which is about 2,500 connections, the guard reads its sockets only
-/// every [`ConnectionList::LONG_INTERVAL`], to save CPU time.
+/// If this node's connections fill more `ConnectionList` messages than this, which is about 2,500
+/// connections, the guard reads its sockets only every [`ConnectionList::LONG_INTERVAL`], to save
+/// CPU time.
 const MANY_LISTS: usize = 40;
 
 /// This node's connections at its VIPs, from one read of the kernel's sockets.
@@ -46,7 +47,8 @@ struct Listing {
 pub(crate) struct WaitingClients {
     /// The thread that reads the sockets, because many connections take long.
     running: Option<JoinHandle<Listing>>,
-    /// When the last listing began, and how long after that the next one is due.
+    /// When the guard last began to list this node's connections. The next listing is due
+    /// `interval` later.
     listed_at: Time,
     interval: Duration,
     unreported: Vec<ConnectionList>,
@@ -57,7 +59,9 @@ pub(crate) struct WaitingClients {
 }
 
 impl WaitingClients {
-    /// When [`maintain`](Self::maintain) is due. A new listing waits for the guard's tick.
+    /// When [`list_or_report_connections`](Self::list_or_report_connections) has to report the next
+    /// burst of connection lists. `None` if all are reported: a new listing needs no timer of its
+    /// own.
     pub(crate) fn deadline(&self) -> Option<Time> {
         (!self.unreported.is_empty()).then_some(self.report_at)
     }
@@ -99,7 +103,9 @@ impl WaitingClients {
         reporter.add(&Report::LocalConnections(listing.local_connections));
     }
 
-    /// Sends a SYN-ACK to each client whose server is an address of a VIP that this node holds.
+    /// Sends a SYN-ACK to each client in `list`, which has the connections of a dead node. The
+    /// client's reply causes a reset, so that it doesn't wait for a timeout. The SYN-ACKs are
+    /// limited in rate, and come only from addresses of a VIP that this node holds.
     pub(crate) fn reset(&mut self, list: &ConnectionList, vips: &[GuardedVip]) {
         let is_held = |vip: &&GuardedVip| vip.config.id == list.vip && vip.has_hold();
         let Some(vip) = vips.iter().find(is_held) else {

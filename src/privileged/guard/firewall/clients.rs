@@ -15,14 +15,18 @@ use crate::netlink::rule::{Meta, interface_name};
 use crate::netlink::{Version, address_and_port, open_socket, read_address_and_port, request};
 use chinthe_core::guard::{GuardedVip, Part};
 
-/// With these chain priorities the packets have the addresses that the client sees.
+/// The priorities of the nftables chains: before DNAT and after SNAT, where packets have the
+/// addresses that the client sees.
 const BEFORE_DNAT: i32 = -300;
 const AFTER_SNAT: i32 = 1000;
 const SYN_OR_RST: u8 = 0x06;
-/// How long a handshake may take, and how long it stays recorded.
+/// How long the rules wait for a client to complete a TCP handshake, and how long they keep the
+/// record of a completed one.
 const LIFETIME: Duration = Duration::from_secs(1);
 
-/// Installs or removes the table. Returns the ports at which a client has just arrived.
+/// Installs the nftables table that records clients' TCP handshakes at the VIPs' `local_ports`, or
+/// removes it unless `is_on`. Returns the addresses and ports at which a client has just completed
+/// one.
 pub(crate) fn watch(is_on: bool, vips: &[GuardedVip], tables: &mut Tables) -> Vec<SocketAddr> {
     let name = tables.name(Part::Clients);
     tables.set(Part::Clients, is_on.then(|| table(&name, vips)));

@@ -45,7 +45,8 @@ pub(crate) struct Firewall {
     table: TableName,
     pub(crate) fence: Fence,
     last_fence_report: Option<Report>,
-    /// An interface whose fence is suspended, because no beacons leave it.
+    /// The name of an interface through which this node's multicast advertisements (beacons) don't
+    /// leave. The fence depends on them, so it drops no packets of that interface's VIPs.
     without_beacons: Option<String>,
     pub(crate) ring_rules: RingRules,
     changes: Option<AsyncFd<OwnedFd>>,
@@ -54,7 +55,8 @@ pub(crate) struct Firewall {
 }
 
 impl Firewall {
-    /// Opens the connections to the kernel. Nothing is changed yet.
+    /// Opens the netlink sockets for the guard's nftables tables. Nothing is changed in the kernel
+    /// yet.
     pub(crate) fn open(config: &GuardConfig, tables: Tables, reporter: Reporter) -> Self {
         let table = TableName::of_instance(config.instance);
         Self {
@@ -75,8 +77,8 @@ impl Firewall {
         }
     }
 
-    /// Installs the whole fence: around the VIPs that this node holds, and open until the holds
-    /// end.
+    /// Installs the fence, the nftables table that blocks the VIPs of a hung node. It lets the
+    /// packets of each held VIP pass until this node's hold of the VIP expires.
     pub(crate) async fn install_fence(&mut self, vips: &[GuardedVip], interfaces: &Interfaces) {
         let suspended = vips
             .iter()
@@ -114,8 +116,9 @@ impl Firewall {
         self.report_fence();
     }
 
-    /// Opens the fence of the `chosen` VIPs until their holds end. `change` is [`Table::open`] for
-    /// new holds, and [`Table::extend`] for those that last longer now.
+    /// Lets the packets of the `chosen` VIPs pass the fence until this node's holds of them expire.
+    /// `change` is [`Table::build_opening_for_vips`] for new holds, and
+    /// [`Table::build_open_time_extension`] for those that last longer now.
     pub(crate) async fn open_fence(
         &mut self,
         change: fn(&Table, &[(u32, Duration)]) -> Batch,
@@ -137,7 +140,8 @@ impl Firewall {
         let _ = self.change_fence(|table| table.close(&numbers(vips))).await;
     }
 
-    /// Changes the fence if it is installed.
+    /// Applies the batch that `change` builds to the fence's nftables table. Does nothing if that
+    /// table is not installed.
     async fn change_fence(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
         if self.fence.is_installed() {
             self.reporter.wait_for(self.fence.change(change)).await
@@ -146,14 +150,14 @@ impl Firewall {
         }
     }
 
-    /// Removes the fence, because the guard ends.
+    /// Removes the fence's nftables table when the guard process ends.
     pub(crate) async fn uninstall_fence(&mut self) {
         let reason = "the guard has ended".into();
         self.reporter.wait_for(self.fence.give_up(reason)).await;
         self.report_fence();
     }
 
-    /// Reports the state of the fence, if it has changed.
+    /// Reports to the daemon whether the fence works, or why it doesn't, if that has changed.
     fn report_fence(&mut self) {
         let group = beacon::GROUP;
         let port = beacon::PORT;
@@ -170,8 +174,9 @@ impl Firewall {
         }
     }
 
-    /// Renews the rules of the fence and of the ring, and starts to check whether the fence is open
-    /// for the held VIPs among `leased`. Does not wait for the kernel.
+    /// Renews the lifetimes of the nftables rules of the fence and of the ring, which passes
+    /// packets on to other nodes. Also starts to check whether the fence lets the held VIPs among
+    /// `leased` pass. Does not wait for the kernel.
     pub(crate) fn renew(
         &mut self,
         leased: &[VipIndex],
@@ -205,8 +210,8 @@ impl Firewall {
         guard.handle(GuardEvent::RingRulesRefused, now());
     }
 
-    /// Reports whether the kernel has accepted the dry run of the ring's rules, as soon
-    /// as the result is known.
+    /// Reports to the daemon whether the kernel supports the ring's rules, which pass packets on to
+    /// other nodes. Does nothing until the result of their dry run is known.
     fn report_dry_run(&mut self) {
         if let Some(result) = self.ring_rules.take_dry_run() {
             self.reporter
@@ -317,8 +322,8 @@ fn fenced_vips(vips: &[GuardedVip], interfaces: &Interfaces) -> Vec<FencedVip> {
     fenced.collect()
 }
 
-/// Collects what the ring's nftables rules need to know about the VIPs that drain or whose packets
-/// are passed on.
+/// Collects the state from which the ring's nftables rules are built: the VIPs that this node has
+/// without holding them, and those whose packets it passes on to another node.
 fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
     let mut tables = RingTables::default();
     for (at, vip) in VipIndex::enumerate(vips) {
@@ -358,7 +363,7 @@ fn ring_tables(vips: &[GuardedVip], interfaces: &Interfaces) -> RingTables {
 }
 
 /// For each of the `chosen` VIPs: its number in the fence's table, and how long the fence has to
-/// stay open for it.
+/// let its packets pass.
 fn opening_times(chosen: &[VipIndex], vips: &[GuardedVip]) -> Vec<(u32, Duration)> {
     chosen
         .iter()

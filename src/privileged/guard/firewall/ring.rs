@@ -69,8 +69,8 @@
 //! Some kernels refuse the rules that pass packets on, for example in a user namespace. Then the
 //! tables are *reduced*: they only hide the addresses, and hold those resets back.
 //!
-//! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare) that has
-//! the same rules. If the guard dies, they stop applying after some seconds.
+//! There are tables for ARP, IPv4 and IPv6, each with a [spare table](TableName::spare_table_name)
+//! that has the same rules. If the guard dies, they stop applying after some seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -109,7 +109,7 @@ const AFTER_CONNTRACK: i32 = -140;
 /// A chain priority that runs after the forwarder's rules have applied DNAT.
 const AFTER_DNAT: i32 = -90;
 
-/// The nftables families in which the ring has a table.
+/// The nftables families that have a table of the ring, whose rules pass packets on to other nodes.
 const FAMILIES: [Family; 3] = [Family::Arp, Family::Ipv4, Family::Ipv6];
 
 /// The bits of [`Ct::Status`] for SNAT and DNAT.
@@ -118,16 +118,16 @@ const IPS_NAT_MASK: u32 = 0x30;
 const ARP_SENDER: u32 = 14;
 const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 
-/// The TTL of a packet that has made a full circle of the ring. A packet with n steps left has this
-/// TTL plus n.
+/// The TTL of a packet that has made a full circle of the ring, in which each node passes packets
+/// of unknown connections to the next one. A packet with n hops left has this TTL plus n.
 const LAST_TTL: u8 = 136;
-/// The lowest and the highest TTL that mark a packet as being in the ring. The range begins below
-/// [`LAST_TTL`] because, while the route to the next node changes, a copy can take the default
-/// route, where routers decrement its TTL too. If it then looked like a client's packet, it would
-/// circle forever.
+/// The lowest and the highest TTL that mark a packet as being passed from node to node in the ring.
+/// The range begins below [`LAST_TTL`] because, while the route to the next node changes, a copy
+/// can take the default route, where routers decrement its TTL too. If it then looked like a
+/// client's packet, it would circle forever.
 pub(crate) const TTL_RANGE: ([u8; 1], [u8; 1]) = ([129], [first_ttl(Ring::MAX_STEPS)]);
-/// How long the ring's rules admit replies to a path check of this node. The check waits for 0.4 s
-/// at most.
+/// How long the ring's rules admit replies to a path check, with which this node tests whether a
+/// VIP's port is reachable. The check waits for 0.4 s at most.
 const CHECK_LIFETIME: Duration = Duration::from_secs(1);
 /// How long an interface stays in the set `admitted` after the host's firewall has admitted a VIP's
 /// client on it.
@@ -135,24 +135,27 @@ const ADMISSION_LIFETIME: Duration = Duration::from_secs(600);
 /// The length of a UDP header in bytes.
 const UDP_HEADER: u32 = 8;
 
-/// The TTL of a packet on the first node of a ring.
+/// The TTL that the first node gives a packet which may be passed from node to node `steps` times.
+/// Each hop lowers it by one.
 pub(crate) const fn first_ttl(steps: u8) -> u8 {
     LAST_TTL.saturating_add(steps)
 }
 
-/// The state from which the ring's nftables tables are built.
+/// The state from which the ring's nftables tables are built. Their rules pass packets of unknown
+/// connections to the next node, and hide the addresses of VIPs that this node doesn't hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RingTables {
-    /// The IPv4 addresses that drain on this node, each with the sender address that replaces it in
-    /// ARP requests.
+    /// The IPv4 addresses of VIPs that this node has without holding them, each with the sender
+    /// address that replaces it in ARP requests.
     pub(crate) draining: Vec<(Ipv4Addr, Ipv4Addr)>,
     pub(crate) addresses: Vec<RingAddress>,
-    /// The ports of services and `local_ports`, if an address is closed.
+    /// The ports of services and `local_ports`, at which this node accepts new clients even for a
+    /// VIP that it doesn't hold. Empty unless an address has `is_closed`.
     pub(crate) served_ports: Vec<ServedPorts>,
     /// The MAC addresses of all interfaces of this machine.
     pub(crate) own_macs: BTreeSet<Mac>,
-    /// The kernel refuses the rules that pass packets on, so the tables contain only the other
-    /// rules.
+    /// The kernel refuses the rules that pass packets on to other nodes. So the tables only hide
+    /// addresses and suppress resets.
     pub(crate) is_reduced: bool,
     /// The host uses conntrack. Otherwise no rule may read it, which would switch it on.
     pub(crate) has_conntrack: bool,
@@ -160,7 +163,8 @@ pub(crate) struct RingTables {
     pub(crate) has_bridge: bool,
 }
 
-/// An address of a VIP that has a ring, drains here, or has just left this node.
+/// An address of a VIP that needs the ring's rules: this node passes its packets on to another
+/// node, has the address without holding the VIP, or has just removed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RingAddress {
     pub(crate) vip: IpAddr,
@@ -174,8 +178,8 @@ pub(crate) struct RingAddress {
     pub(crate) interface_name: [u8; 16],
 }
 
-/// The VIP addresses with their interface indexes, grouped by the MAC address of the next node and
-/// the ring's number of steps.
+/// VIP addresses with their interface indexes, grouped by the MAC address of the node that their
+/// packets are passed on to, and by the number of hops in a full circle of the nodes.
 type Rings = BTreeMap<(Mac, u8), Vec<(IpAddr, u32)>>;
 
 impl RingTables {
@@ -219,8 +223,9 @@ impl RingTables {
         }
     }
 
-    /// Groups the addresses that have a next node by that node and the ring's number of steps. Only
-    /// a change of this result needs new rules; everything else is in sets.
+    /// Groups the addresses whose packets are passed on, by the next node and the number of hops in
+    /// a full circle. Only a change of this result needs new nftables rules; everything else is in
+    /// sets.
     fn rings(&self, family: Family) -> Rings {
         let mut rings = Rings::new();
         for address in self.addresses_in(family) {
@@ -277,13 +282,14 @@ impl RingTables {
     }
 }
 
-/// The ring's IPv4 table with all kinds of rules, to probe the kernel's features. It matches no
-/// packet.
+/// An IPv4 nftables table with all kinds of rules that the ring needs to pass packets on to other
+/// nodes. It serves to probe the kernel's features, and matches no packet.
 pub(crate) fn example_table(name: &TableName) -> Batch {
     RingTables::example().table(name, Family::Ipv4, CHECK_LIFETIME)
 }
 
-/// Adds a table with all kinds of rules, and removes it in the same transaction.
+/// Builds a batch that tests whether the kernel supports the ring's rules: it adds a table with all
+/// kinds of them, and removes it in the same transaction.
 fn dry_run(family: Family) -> Batch {
     let name = TableName::new("chinthe_dry_run");
     let mut batch = RingTables::example().table(&name, family, CHECK_LIFETIME);
@@ -291,18 +297,19 @@ fn dry_run(family: Family) -> Batch {
     batch
 }
 
-/// Installs and renews the ring's nftables tables, and checks that their copies of packets leave
-/// the host.
+/// Installs and renews the ring's nftables tables, which send copies of the packets of unknown
+/// connections to the next node. Also checks that these copies leave the host.
 pub(crate) struct RingRules {
     table: TableName,
-    /// How long the rules apply without a renewal.
+    /// How long the ring's nftables rules apply without a renewal.
     lifetime: Duration,
-    /// The state from which the tables were last built.
+    /// The state from which the ring's nftables tables were last built.
     installed: Option<RingTables>,
     /// The pending dumps of the sets `copied` and `sent`, which show whether copies of packets were
     /// made and whether any left the host.
     dumps: Vec<(Family, [PendingReply; 2])>,
-    /// The answer to [`start_dry_run`](Self::start_dry_run), until it is read.
+    /// The kernel's pending reply to [`start_dry_run`](Self::start_dry_run), which shows whether it
+    /// supports the ring's rules. `None` once it is read.
     dry_run: Option<PendingReply>,
     /// The dry run has shown that the kernel refuses the rules that pass packets on.
     pub(crate) is_reduced: bool,
@@ -331,8 +338,8 @@ impl RingRules {
         self.dry_run = Some(keeper.requests.send(needed));
     }
 
-    /// The result of the dry run, as soon as the kernel has answered. It is returned
-    /// only once.
+    /// Whether the kernel has accepted the ring's nftables rules in the dry run. `None` until it
+    /// has replied, and after the result was returned once.
     pub(crate) fn take_dry_run(&mut self) -> Option<io::Result<()>> {
         let result = self.dry_run.as_mut()?.take()?;
         self.dry_run = None;
@@ -340,10 +347,13 @@ impl RingRules {
         Some(result.map(drop))
     }
 
-    /// Passes the ring's rules to the keeper. Returns false if the kernel has them already.
+    /// Builds the ring's nftables tables from `tables`, and lets `keeper` write them to the kernel.
+    /// Returns false if the kernel has them already.
     pub(crate) fn set(&mut self, tables: RingTables, keeper: &mut Keeper) -> bool {
         let is_refused = keeper.refusal(Group::Main(Part::Ring)).is_some();
         let is_needed = FAMILIES.into_iter().any(|family| tables.has_table(family));
+        // Unchanged rules are written again only if the kernel has refused them and they are
+        // needed.
         if self.installed.as_ref() == Some(&tables) && !(is_refused && is_needed) {
             return false;
         }
@@ -377,7 +387,9 @@ impl RingRules {
         }
     }
 
-    /// Passes the finished dumps of `copied` and `sent` to the guard.
+    /// Reads the finished dumps of the nftables sets `copied` and `sent`, and reports to the
+    /// guard's state machine whether the packets that were copied for the next node have left the
+    /// host.
     pub(crate) fn read_dumps(&mut self, guard: &mut Guard) {
         let has_elements = |reply: io::Result<Vec<Vec<u8>>>| {
             Some(reply.ok()?.iter().any(|part| keys(part).next().is_some()))
@@ -397,7 +409,7 @@ impl RingRules {
 }
 
 /// Builds the ARP table that keeps other machines from learning that this node has the address of a
-/// hidden VIP.
+/// VIP which it doesn't hold.
 fn arp_table(table: &TableName, tables: &RingTables, lifetime: Duration) -> Batch {
     let draining = &tables.draining;
     let mut batch = Batch::rewrite(
@@ -477,8 +489,8 @@ fn from_doubtful_interface(version: Version, rule: Rule) -> Rule {
     place(version, elsewhere).not_in_set("admitted")
 }
 
-/// Continues `rule` for a packet whose TTL shows that it is in the ring and has not made a full
-/// circle yet.
+/// Continues `rule` for a packet whose TTL shows that the nodes are passing it around their ring,
+/// and that it has not made a full circle yet.
 fn has_steps_left(version: Version, rule: Rule) -> Rule {
     version.ttl(rule).within(&[LAST_TTL + 1], &TTL_RANGE.1)
 }
@@ -714,8 +726,8 @@ fn add_bridge_chains(batch: &mut Batch, version: Version, proxied: Rule) {
     batch.add_rule("guests", &to_holder.keep_destination(version));
 }
 
-/// Adds the chains that suppress replies of this node: resets while the ring is in doubt, and echo
-/// replies and neighbour advertisements for a VIP that it doesn't hold.
+/// Adds the chains that suppress replies of this node: TCP resets while another node may have the
+/// connection, and echo replies and neighbour advertisements for a VIP that it doesn't hold.
 fn add_silencing(batch: &mut Batch, version: Version) {
     batch.add_filter_chain(
         "postrouting",
@@ -767,9 +779,10 @@ fn add_silencing(batch: &mut Batch, version: Version) {
     }
 }
 
-/// Adds the chains that keep new clients of a hidden VIP from the programs that may serve only on
-/// the holder. Such clients run on the node or in its containers, or have a stale entry in their
-/// ARP cache. The chains run before DNAT, so they also cover the published ports of containers.
+/// Adds the chains that keep new clients away from the programs that may serve only on a VIP's
+/// holder, while this node has the VIP's address without holding it. Such clients run on the node
+/// or in its containers, or have a stale entry in their ARP cache. The chains run before DNAT, so
+/// they also cover the published ports of containers.
 fn add_closed_ports(batch: &mut Batch, version: Version, served: &[ServedPorts]) {
     batch.add_chain("served", "the ports of services, and local_ports");
     for ports in served.iter().filter(|ports| version.has(ports.first.ip())) {

@@ -14,7 +14,8 @@ use chinthe_config::{SharedPort, Transport};
 /// the proxy's listener.
 const PRIORITY: i32 = -320;
 
-/// Builds the nftables table that gives the proxy the clients of the shared `ports`.
+/// Builds the nftables table that diverts the clients of `ports` to the proxy's listeners. Each is
+/// a VIP's port at which another program listens on all addresses.
 pub(crate) fn table(name: &TableName, ports: &[SharedPort]) -> Batch {
     let mut batch = Batch::rewrite(
         Family::Inet,

@@ -8,8 +8,8 @@ use crate::netlink::keeper::{Group, Keeper};
 use crate::netlink::nf_tables::{Batch, Family, TableName};
 use chinthe_core::guard::Part;
 
-/// The parts with one table: its family, the suffix of its name, and what an error message calls
-/// its rules.
+/// The guard's features that have one nftables table each: the feature, the table's family, the
+/// suffix of its name, and what an error message calls its rules.
 #[rustfmt::skip]
 const PARTS: [(Part, Family, &str, &str); 5] = [
     (Part::Clients, Family::Inet, "clients", "finding the clients of local ports"),
@@ -30,7 +30,8 @@ fn describe(part: Part) -> Option<(Part, Family, &'static str, &'static str)> {
 }
 
 impl Tables {
-    /// Opens the connection to the kernel. Nothing is changed yet.
+    /// Opens the netlink connection for the guard's nftables tables. Nothing is changed in the
+    /// kernel yet.
     pub(crate) fn open(instance: u8, spare_owner: Option<OwnedFd>) -> Self {
         let mut keeper = Keeper::open();
         keeper.use_spare_owner(spare_owner);
@@ -47,7 +48,8 @@ impl Tables {
         }
     }
 
-    /// Installs the table of a part. `None` removes it, even one that an earlier guard has left.
+    /// Installs `content` as the nftables table of the feature `part`. `None` removes the table,
+    /// even one that an earlier guard has left.
     pub(crate) fn set(&mut self, part: Part, content: Option<Batch>) {
         let family = describe(part).map_or(Family::Inet, |(_, family, ..)| family);
         let table = content.unwrap_or_else(|| Batch::removal(family, &self.name(part)));
@@ -65,7 +67,8 @@ impl Tables {
         }
     }
 
-    /// Reports what the kernel has refused, and returns a refusal of the ring's rules.
+    /// Reports to the daemon which nftables tables the kernel has refused or accepts again. A
+    /// refusal of the ring's rules, which pass packets on to other nodes, is returned instead.
     pub(super) fn report_results(&mut self, reporter: &Reporter) -> Option<io::Error> {
         let mut ring_error = None;
         for (part, error) in self.keeper.take_results() {
@@ -80,7 +83,8 @@ impl Tables {
         ring_error
     }
 
-    /// Removes the tables except those of the ring, which may still hide an address.
+    /// Removes the guard's nftables tables except those of the ring. These may still have to
+    /// suppress ARP and ND replies for a VIP's address.
     pub(crate) async fn remove(&mut self) {
         for (part, ..) in PARTS {
             self.set(part, None);

@@ -17,8 +17,9 @@ const ARP_TARGET: u32 = 24;
 /// The largest number of addresses in a filter. Older kernels refuse programs of more than 20 KiB.
 const MAX_ADDRESSES: usize = 512;
 
-/// Accepts neighbour advertisements (RFC 4861 section 4.4), and the solicitations that machines
-/// send before they use an address: those from the unspecified address (RFC 4862 section 5.4.3).
+/// A BPF filter that accepts neighbour advertisements (RFC 4861 section 4.4), and the solicitations
+/// that machines send before they use an address: those from the unspecified address (RFC 4862
+/// section 5.4.3).
 pub(super) fn neighbour_discovery() -> [SockFilter; 10] {
     const ICMPV6: u32 = 58;
     const SOLICITATION: u32 = 135;
@@ -62,17 +63,18 @@ pub(super) fn arp(addresses: &[IpAddr]) -> Vec<SockFilter> {
     }
 }
 
-/// Loads a byte (`BPF_B`) or four bytes (`BPF_W`) of the packet.
+/// The BPF instruction that loads a byte (`BPF_B`) or four bytes (`BPF_W`) of the packet.
 fn load(size: u32, offset: u32) -> SockFilter {
     SockFilter::new((BPF_LD | size | BPF_ABS) as u16, 0, 0, offset)
 }
 
-/// Skips the next instructions, `count` of them, unless the loaded number is `value`.
+/// The BPF instruction that skips the next `count` instructions, unless the loaded number is
+/// `value`.
 fn skip_unless(value: u32, count: u8) -> SockFilter {
     SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, count, value)
 }
 
-/// Accepts the first `length` bytes of the packet. Zero drops it.
+/// The BPF instruction that accepts the first `length` bytes of the packet. Zero drops it.
 fn accept(length: u32) -> SockFilter {
     SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, length)
 }

@@ -37,11 +37,12 @@ const ADDRESS_PAUSE: Duration = Duration::from_millis(200);
 
 /// A network interface that has VIPs.
 pub(crate) struct Interface {
-    /// The name in the configuration.
+    /// The interface's name, as the configuration gives it.
     pub(crate) name: String,
     /// The addresses of the VIPs on this interface.
     pub(crate) vips: Vec<IpAddr>,
-    /// `None` while there is no interface with this name.
+    /// The interface's state in the kernel, and the guard's sockets on it. `None` while there is no
+    /// interface with this name.
     pub(crate) open: Option<OpenInterface>,
     /// Until this time the interface is unusable for IPv4 VIPs, unless it gets an IPv4 address of
     /// its own.
@@ -61,11 +62,12 @@ pub(crate) struct OpenInterface {
     pub(crate) echo: Echo,
 }
 
-/// How an interface differs from its last state.
+/// How a network interface has changed since the guard last read its state from the kernel.
 pub(crate) struct Update {
     /// The index of the interface that had this name before the update.
     pub(crate) former_index: u32,
-    /// The name now belongs to another interface, or the MAC address has changed.
+    /// The configured name now belongs to another interface, or the interface's MAC address has
+    /// changed.
     pub(crate) is_replaced: bool,
     pub(crate) comes_up: bool,
     /// The interface's /32 and /128 addresses. Those of held VIPs have to be among them.
@@ -197,8 +199,8 @@ impl Interface {
             .min()
     }
 
-    /// The sender address to put into ARP requests in place of a hidden VIP: an own address of
-    /// the same subnet, or else 0.0.0.0 (RFC 5227 section 1.1).
+    /// The sender address to put into ARP requests in place of a VIP that this node has without
+    /// holding it: an own address of the same subnet, or else 0.0.0.0 (RFC 5227 section 1.1).
     pub(crate) fn arp_sender_for(&self, vip: Ipv4Addr) -> Ipv4Addr {
         match self.own_address_beside(vip.into()) {
             Some(IpAddr::V4(address)) => address,
@@ -228,7 +230,8 @@ impl Interface {
             .filter(move |address| !self.reaches_subnet_of(*address) && !is_configured(*address))
     }
 
-    /// Whether the interface can have a VIP with these addresses.
+    /// The interface's state for a VIP with these addresses: down, or usable for all, some or none
+    /// of the addresses.
     fn state_for(&self, vip: &[IpAddr]) -> LinkState {
         let Some(OpenInterface { link, .. }) = self.open.as_ref().filter(|open| open.link.up)
         else {
@@ -311,14 +314,15 @@ pub(crate) struct Interfaces {
 /// A VIP with its interface.
 pub(crate) struct AttachedVip {
     pub(crate) config: GuardVip,
-    /// The index in [`Interfaces::all`].
+    /// The VIP's interface, as an index into [`Interfaces::all`].
     pub(crate) interface: InterfaceIndex,
     /// The last [`VipReport::Link`] that was sent for this VIP, so that only changes are reported.
     reported: Option<VipReport>,
 }
 
 impl Interfaces {
-    /// Opens the interfaces that exist. The guard waits for the others.
+    /// Reads the state of the VIPs' interfaces, and opens the ARP, ND and ICMP sockets on those
+    /// that exist. A missing interface is no error: the guard waits for it to appear.
     pub(crate) async fn open(
         config: &GuardConfig,
         kernel: Kernel,
@@ -397,8 +401,8 @@ impl Interfaces {
         self.links.values().any(|own| own.mac == mac)
     }
 
-    /// Records the interfaces in the kernel's events. Returns the indexes in `all` of the
-    /// interfaces that may have changed.
+    /// Updates the list of this machine's interfaces from the kernel's events. Returns the indexes
+    /// in `all` of the VIPs' interfaces that may have changed.
     pub(crate) fn record_changes(
         &mut self,
         changes: &[InterfaceEvent],

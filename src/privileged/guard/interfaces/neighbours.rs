@@ -45,8 +45,8 @@ pub(crate) struct Neighbours {
 }
 
 impl Neighbours {
-    /// Opens the sockets. Needs a tokio runtime. Call [`set_sources`](Self::set_sources) before
-    /// sending.
+    /// Opens the ARP and ND sockets for these VIPs on the interface with this index. Needs a tokio
+    /// runtime. Call [`set_source_addresses`](Self::set_source_addresses) before sending.
     pub(crate) fn open(interface: u32, vips: &[IpAddr]) -> io::Result<Self> {
         let arp = PacketSocket::open(interface, ETHERTYPE_ARP, &filter::arp(vips))?;
         let ndp = if vips.iter().any(IpAddr::is_ipv6) {
@@ -145,7 +145,8 @@ impl Neighbours {
         }
     }
 
-    /// Sends the datagram of the [`spread_check`] to another node.
+    /// Sends a test datagram of the [`spread_check`] to the node with the MAC address `peer`, to
+    /// see whether the two nodes can pass a VIP's packets to each other.
     pub(crate) fn send_spread_check(&self, vip: IpAddr, size: u16, peer: Mac) -> io::Result<()> {
         let ethertype = u16::from_be_bytes(Version::of(vip).ether_type);
         self.arp
@@ -178,7 +179,7 @@ impl Neighbours {
         claims.collect()
     }
 
-    /// Ready if a packet has arrived.
+    /// Polls the ARP and ND sockets. Ready if a packet has arrived on one of them.
     pub(crate) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<()> {
         for socket in std::iter::once(&self.arp).chain(&self.ndp) {
             if let Poll::Ready(ready) = socket.poll_read_ready(context) {

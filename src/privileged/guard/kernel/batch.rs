@@ -46,13 +46,14 @@ pub(crate) struct Batch {
 }
 
 struct BatchItem {
-    /// The address under which a refusal of this change is reported.
+    /// The IP address by which the caller finds the error if the kernel refuses this change.
     address: IpAddr,
     /// The route from `vip.routes` that this change is about, if any. The error message names it.
     route: Option<Route>,
     message: RouteNetlinkMessage,
     flags: u16,
-    /// The errors that mean that nothing had to be changed.
+    /// The `errno` values that don't count as a failure of this change, because nothing had to be
+    /// changed.
     harmless: &'static [i32],
 }
 
@@ -69,7 +70,8 @@ impl BatchItem {
 }
 
 impl Batch {
-    /// A batch whose addresses have this lifetime.
+    /// An empty batch of changes. The addresses that it adds expire after `lease` unless they are
+    /// renewed.
     pub(crate) fn with_lease(lease: Duration) -> Self {
         Self {
             changes: Vec::new(),
@@ -87,7 +89,7 @@ impl Batch {
         RouteAttribute::Expires(self.lease_seconds + 1)
     }
 
-    /// Adds an address of a VIP, or renews its lease.
+    /// Adds an address of a VIP to an interface with a short lifetime, or restarts that lifetime.
     pub(crate) fn lease(&mut self, interface: u32, address: IpAddr) {
         self.lease_with(
             address_message(interface, address, host_prefix(address)),
@@ -95,8 +97,8 @@ impl Batch {
         );
     }
 
-    /// Leases an address on the loopback interface, where the kernel does not choose the address
-    /// for new connections.
+    /// Adds or renews an address with a short lifetime on the loopback interface, where the kernel
+    /// does not choose the address for new connections.
     pub(crate) fn lease_on_loopback(&mut self, address: IpAddr) {
         let mut message = address_message(LOOPBACK, address, host_prefix(address));
         message.header.scope = AddressScope::Host;
@@ -175,7 +177,8 @@ impl Batch {
         }
     }
 
-    /// Removes the route to the subnet of a VIP. The kernel would keep it while the VIP is hidden.
+    /// Removes the route to the subnet of a VIP. The kernel would keep it while this node still has
+    /// the VIP's address on the loopback interface.
     pub(crate) fn disconnect(&mut self, interface: u32, address: IpAddr, prefix: u8) {
         let mut message = route_message(interface, address, prefix);
         if address.is_ipv4() {
@@ -236,7 +239,8 @@ impl Batch {
         }
     }
 
-    /// Undoes [`add_source_routing`](Self::add_source_routing).
+    /// Removes a source routing rule or route that [`add_source_routing`](Self::add_source_routing)
+    /// has added.
     pub(crate) fn remove_source_routing(&mut self, entry: Entry) {
         match entry {
             Entry::Route {
@@ -320,7 +324,8 @@ impl Batch {
         });
     }
 
-    /// Sends the changes, and returns the errors by address.
+    /// Sends the batch's changes to the kernel, and returns the errors of the refused ones by
+    /// address.
     pub(super) async fn apply(self, requests: Requests) -> Refusals {
         let mut refused = Refusals::new();
         for changes in self.changes.chunks(MAX_CHANGES) {

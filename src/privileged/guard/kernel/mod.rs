@@ -51,7 +51,8 @@ pub(crate) use self::tables::{MAIN_TABLE, Route, Tables};
 const LONGEST_LEASE_SECONDS: u32 = SLOWEST.lease().as_secs() as u32;
 /// The interface index of `lo`.
 pub(crate) const LOOPBACK: u32 = 1;
-/// The protocol number of the addresses and routes. It marks them as added by this program.
+/// The rtnetlink protocol number (`proto` in ip(8)) of the addresses and routes that the guard
+/// adds. It marks them as added by this program.
 const PROTOCOL: u8 = 0xc7;
 
 /// How often, and with which pause, the guard asks the kernel whether a new IPv6 address has its
@@ -62,7 +63,8 @@ const ROUTE_QUERY_PAUSE: Duration = Duration::from_millis(1);
 /// The changes that the kernel has refused, by address.
 pub(crate) type Refusals = BTreeMap<IpAddr, io::Error>;
 
-/// The connection to the kernel. Interfaces are given by their index.
+/// The guard's netlink connection for reading and changing interfaces, addresses and routes.
+/// Interfaces are given by their index.
 #[derive(Clone)]
 pub(crate) struct Kernel {
     /// The thread for queries. It is separate from `requests`, so that a long dump doesn't delay
@@ -79,7 +81,7 @@ pub(crate) struct InterfaceAddress {
     pub(crate) ip: IpAddr,
     /// The prefix length.
     pub(crate) prefix: u8,
-    /// A guard has added the address, and renews it.
+    /// The address has the short lifetime with which a guard adds and renews the addresses of VIPs.
     pub(crate) is_lease: bool,
     message: AddressMessage,
 }
@@ -144,8 +146,9 @@ pub(crate) struct Link {
     pub(crate) up: bool,
     /// The interface can have IPv6 addresses.
     pub(crate) has_ipv6: bool,
-    /// The fence has to cover this interface. False for the loopback interface and for ports of a
-    /// bridge or a bond: the fence covers the bridge or bond itself.
+    /// The fence, which blocks the VIPs of a hung node, has to filter this interface. False for the
+    /// loopback interface and for ports of a bridge or a bond: the fence filters the bridge or bond
+    /// itself.
     pub(crate) needs_fence: bool,
     pub(crate) is_bridge: bool,
 }
@@ -184,7 +187,7 @@ impl Kernel {
             .await
     }
 
-    /// The interface with this name.
+    /// Reads the network interface with this name from the kernel. `None` if there is none.
     pub(crate) async fn link(&self, name: &str) -> io::Result<Option<Link>> {
         let mut request = LinkMessage::default();
         request.attributes.push(LinkAttribute::IfName(name.into()));
@@ -197,7 +200,7 @@ impl Kernel {
         }
     }
 
-    /// All interfaces.
+    /// Reads all network interfaces from the kernel.
     pub(crate) async fn links(&self) -> io::Result<Vec<Link>> {
         let request = RouteNetlinkMessage::GetLink(LinkMessage::default());
         Ok(self
@@ -321,6 +324,7 @@ fn change(payload: NetlinkPayload<RouteNetlinkMessage>) -> Option<InterfaceEvent
         _ => return None,
     };
     match message {
+        // The guard itself adds and renews these addresses, so the event shows nothing new.
         RouteNetlinkMessage::NewAddress(message) if is_lease(&message) => None,
         RouteNetlinkMessage::NewAddress(message) | RouteNetlinkMessage::DelAddress(message) => {
             Some(InterfaceEvent::Address {

@@ -33,11 +33,11 @@ pub(crate) const ANY_ROUTE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0xc8);
 /// The interface index in a request that removes a route, whichever interface the route has.
 const ANY_INTERFACE: u32 = 0;
-/// The routing table for the routes of hidden VIPs. The tables of the
-/// [`source_routing`](super::source_routing) have the following numbers.
+/// The routing table for the routes of hidden VIPs, whose addresses this node has without holding
+/// them. The tables of the [`source_routing`](super::source_routing) have higher numbers.
 const HIDDEN_TABLE: u32 = 7_780_000;
-/// The priority of the first routing rule for a route of a hidden VIP. These rules come before those
-/// of the source routing.
+/// The priority of the first routing rule for a route of a VIP whose address this node has without
+/// holding it. These rules come before those of the source routing.
 const RULE_PRIORITY: u32 = 32_761;
 
 /// The routes that `vip.routes` configures, for all VIPs.
@@ -77,8 +77,8 @@ impl Routes {
         }
     }
 
-    /// Removes a VIP's routes: with `is_hidden` those in the table for hidden VIPs, otherwise
-    /// those in the main table.
+    /// Removes a VIP's routes: with `is_hidden` those in the separate table for VIPs that this node
+    /// has without holding them, otherwise those in the main table.
     pub(crate) fn remove(&self, vip: &GuardVip, is_hidden: bool, batch: &mut Batch) {
         let routed = if is_hidden { &vip.subnets[..] } else { &[] };
         let subnets = routed.iter().map(Route::to_subnet);

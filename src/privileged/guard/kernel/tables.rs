@@ -13,7 +13,7 @@ use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
 use super::{InterfaceAddress, Neighbour, neighbour, query};
 use crate::netlink::{self, Version};
 
-/// The table of ordinary routes.
+/// The number of the kernel's main routing table, which has the ordinary routes.
 pub(crate) const MAIN_TABLE: u32 = RouteHeader::RT_TABLE_MAIN as u32;
 /// The maximum number of entries that are read from each of the kernel's tables. A router can have
 /// a million routes.
@@ -34,7 +34,7 @@ pub(crate) struct Tables {
 pub(crate) struct Route {
     pub(crate) table: u32,
     pub(crate) destination: IpAddr,
-    /// The prefix length.
+    /// The prefix length of the route's destination.
     pub(crate) prefix: u8,
     /// Of routes with the same destination, the kernel uses the one with the lowest metric.
     pub(crate) metric: u32,
@@ -43,8 +43,8 @@ pub(crate) struct Route {
 }
 
 impl Tables {
-    /// Reads the tables on a thread of its own: the kernel can take long while other programs lock
-    /// its configuration.
+    /// Reads the kernel's addresses, neighbours, routes and routing rules. A thread of its own does
+    /// that, because the kernel can take long while other programs lock its configuration.
     pub(crate) async fn read() -> io::Result<Self> {
         tokio::task::spawn_blocking(Self::read_blocking).await?
     }

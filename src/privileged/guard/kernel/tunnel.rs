@@ -49,7 +49,7 @@ pub(crate) fn tunnel_mac(node: IpAddr) -> Mac {
 }
 
 /// Creates the tunnel interface for the node with this address. The interface is down until
-/// [`start`].
+/// [`bring_tunnel_up`].
 pub(crate) fn create(batch: &mut Batch, node: IpAddr) {
     let local = match node {
         IpAddr::V4(node) => InfoVxlan::Local(node),
@@ -134,7 +134,8 @@ fn peer_message(interface: u32, peer: IpAddr, mac: Mac) -> NeighbourMessage {
     message
 }
 
-/// Adds the [`ANCHOR`], or renews its lease.
+/// Adds the tunnel's placeholder address [`ANCHOR`] to its interface, or restarts the lifetime of
+/// that address.
 pub(crate) fn lease_anchor(batch: &mut Batch, interface: u32) {
     let mut message = address_message(interface, ANCHOR, ANCHOR_PREFIX);
     message.header.scope = AddressScope::Link;
@@ -158,7 +159,7 @@ pub(crate) fn accept(batch: &mut Batch, interface: u32, vip: IpAddr) {
     );
 }
 
-/// Removes the local route that [`accept`] has added.
+/// Removes the local route that [`add_local_route`] has added.
 pub(crate) fn stop_accepting(batch: &mut Batch, interface: u32, vip: IpAddr) {
     batch.push(
         vip,

@@ -33,14 +33,17 @@ struct Recipient {
 #[derive(Default)]
 pub(crate) struct DirectRequests {
     period_ends_at: Time,
-    /// How many requests have gone to machines other than gateways in this period. `sent` is the
-    /// position at which the next announcement continues.
+    /// How many ARP and ND requests have gone to machines other than gateways in the current period
+    /// of the rate limit. `sent` is the position in the list of machines at which the next
+    /// announcement continues.
     sent_in_period: usize,
     sent: usize,
 }
 
 impl DirectRequests {
-    /// Sends the requests for addresses that were just announced on the interface `at`.
+    /// Sends ARP or ND requests to the gateways and known machines on the interface `at`, with the
+    /// just announced `vips` as the sender. That updates the caches of machines that ignore
+    /// gratuitous ARP.
     pub(crate) fn send(
         &mut self,
         vips: &[IpAddr],

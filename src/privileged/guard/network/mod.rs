@@ -17,7 +17,8 @@ use chinthe_core::{Mac, Message, Resignation};
 use chinthe_wire::seal::{Route, Sealer};
 use chinthe_wire::{AddressUse, message};
 
-/// Sends the guard's resignations to the other nodes.
+/// Sends resignations to the other nodes: the messages with which the guard gives up VIPs in the
+/// name of a dead or hung daemon.
 pub(crate) struct Peers {
     /// This node's own address.
     address: IpAddr,
@@ -44,7 +45,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Returns how many datagrams the kernel has refused to send.
+    /// Sends each resignation, a message that gives up a VIP, to all other nodes. Returns how many
+    /// datagrams the kernel has refused to send.
     pub(crate) fn resign(&mut self, resignations: Vec<Resignation>) -> u64 {
         let mut failures = 0;
         // Each recipient gets a socket of its own. Datagrams for a machine that is off wait for ARP or
@@ -68,7 +70,8 @@ impl Peers {
     }
 }
 
-/// Opens the socket for resignations, from the node's own address if possible.
+/// Opens a UDP socket for messages to the other nodes, bound to this node's own address if
+/// possible.
 fn open_socket(address: IpAddr) -> io::Result<UdpSocket> {
     let socket =
         UdpSocket::bind((address, 0)).or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
@@ -132,7 +135,8 @@ pub(crate) fn ask(machines: Vec<(IpAddr, Option<Mac>)>, interface: &Interface) {
     }
 }
 
-/// Passes the senders of ARP packets to the guard, and what the kernel has about each network.
+/// Passes to the guard's state machine which other machines are on each interface's network: the
+/// senders of recent ARP packets, and the kernel's gateways and neighbours.
 pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &mut Guard) {
     let mut networks = Vec::new();
     for (at, interface) in InterfaceIndex::enumerate(&interfaces.all) {
@@ -161,7 +165,8 @@ pub(crate) fn read_networks(interfaces: &Interfaces, routing: &Routing, guard: &
 }
 
 /// Reads the ARP, ND and ICMP packets of all interfaces. Returns the events for the guard, with
-/// each claim only once, and whether more packets may be queued.
+/// each pair of a VIP and a MAC address that claims it only once, and whether more packets may be
+/// queued.
 pub(crate) fn read_replies(interfaces: &Interfaces) -> (Vec<GuardEvent>, bool) {
     let mut events = Vec::new();
     let mut claims = BTreeSet::new();

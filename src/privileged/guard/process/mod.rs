@@ -69,7 +69,8 @@ struct GuardProcess {
 }
 
 impl GuardProcess {
-    /// Runs until the daemon is gone.
+    /// Runs the guard's main loop until the daemon is gone. `changes` has the kernel's events about
+    /// interfaces and addresses.
     async fn run(mut self, changes: impl Stream<Item = InterfaceEvent> + Unpin) -> io::Result<()> {
         let mut changes = changes.ready_chunks(MAX_CHANGES);
         let mut network_readable = true;
@@ -149,7 +150,7 @@ impl GuardProcess {
         }
     }
 
-    /// Carries out all orders that have arrived.
+    /// Reads and carries out all orders that have arrived from the daemon.
     async fn read_orders(&mut self) -> io::Result<()> {
         loop {
             self.carry_out_actions().await;
@@ -338,7 +339,7 @@ impl GuardProcess {
     }
 
     /// Announces VIPs by broadcast, and then by direct requests to single machines. Each VIP comes
-    /// with whether this is the first announcement of its hold.
+    /// with whether this is the first announcement since this node has taken it.
     fn announce(&mut self, vips: &[(VipIndex, bool)]) {
         let Self {
             guard,
@@ -376,8 +377,9 @@ impl GuardProcess {
         more
     }
 
-    /// Reads the state of the interfaces that these changes concern, or of all. Adapts to it, and
-    /// reports it.
+    /// Reads the state of the interfaces that `changes` concern, or with `None` of all VIPs'
+    /// interfaces. Updates the VIPs' addresses and the fence accordingly, and reports the state to
+    /// the daemon.
     async fn follow_interfaces(&mut self, changes: Option<&[InterfaceEvent]>) {
         let affected = match changes {
             Some(changes) => self.interfaces.record_changes(changes),

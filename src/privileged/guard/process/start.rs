@@ -89,8 +89,9 @@ async fn run(socket: OwnedFd, scope: Scope, unconfined: Option<String>) -> io::R
     process.run(changes).await
 }
 
-/// Waits for the first order, which comes with the socket for the spare tables. `None` if the
-/// daemon ends before it.
+/// Waits for the daemon's first order, and returns its configuration. The order can come with the
+/// netlink socket that owns the spare nftables tables, which survive `nft flush ruleset`. `None` if
+/// the daemon ends before it.
 async fn receive_config(
     channel: &mut AsyncFd<Channel>,
 ) -> io::Result<Option<(GuardConfig, Option<OwnedFd>)>> {

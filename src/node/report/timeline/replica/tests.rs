@@ -16,7 +16,7 @@ struct Node {
 
 struct Cluster {
     nodes: Vec<Node>,
-    /// Every message with a multiple of this number is lost.
+    /// The simulated network loses every n-th message, where n is this number.
     loses_each: usize,
     messages: usize,
 }
@@ -82,9 +82,10 @@ impl Cluster {
         }
     }
 
-    /// Lets each node send a request in each round, until none has one. Returns the number of rounds.
+    /// Repeats an exchange in which each running node requests the events that it lacks, until no
+    /// node sends a request. Returns the number of exchanges.
     fn settle(&mut self) -> usize {
-        for round in 0..100 {
+        for exchange in 0..100 {
             let running = (0..self.nodes.len())
                 .filter(|index| self.nodes[*index].is_running)
                 .collect::<Vec<_>>();
@@ -102,14 +103,14 @@ impl Cluster {
                 peers.retain(|peer| peer.address != address(from));
                 let request = self.nodes[from]
                     .replica
-                    .next_request(&peers, from * 7 + round);
+                    .next_request(&peers, from * 7 + exchange);
                 if let Some((peer, request)) = request {
                     let to = (0..256).find(|to| address(*to) == peer).expect("a node");
                     self.deliver(from, to, &request);
                 }
             }
             if self.messages == before {
-                return round;
+                return exchange;
             }
         }
         panic!("the nodes don't stop sending");
@@ -136,7 +137,7 @@ fn the_largest_cluster_gets_all_events_despite_losses_and_then_sends_nothing() {
 }
 
 #[test]
-fn a_restarted_node_gets_the_history_of_a_dead_node_and_its_own_in_one_round() {
+fn a_restarted_node_gets_the_history_of_a_dead_node_and_its_own_in_one_exchange() {
     let mut cluster = Cluster::new(3);
     cluster.emit(1, "node.started", 0);
     for second in 1..=300 {

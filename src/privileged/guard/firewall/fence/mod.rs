@@ -34,7 +34,7 @@ use crate::netlink::{Reply, request};
 
 pub(crate) use self::table::{FencedVip, Table};
 
-/// The pause before another attempt to install the fence.
+/// The pause before another attempt to install the fence's nftables table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// If other programs remove the fence `MAX_REMOVALS` times within `REMOVAL_PERIOD`, the guard waits
 /// for `RETRY_INTERVAL` before it installs the fence again.
@@ -44,34 +44,40 @@ const REMOVAL_PERIOD: Duration = Duration::from_secs(10);
 /// that one installation covers several new interfaces.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
-/// The fence of this node. VIPs are given by their index in the guard's list.
+/// The fence of this node: an nftables table that drops the packets of held VIPs when the node
+/// hangs and so stops sending its multicast advertisements. VIPs are given by their index in the
+/// guard's list.
 pub(crate) struct Fence {
     table: Table,
-    /// Why there is no fence, or why a part of it may be missing. `None` if it is complete.
+    /// Why the fence's nftables table is not installed, or why a part of it may be missing. `None`
+    /// if it is complete.
     missing: Option<String>,
-    /// When the guard installs the fence, for the first time or again.
+    /// When the guard next installs the fence's nftables table, for the first time or again.
     install_at: Option<Time>,
     requests: Requests,
     renewer: Renewer,
-    /// The interfaces that the fence is installed on, by index.
+    /// The names of the interfaces whose packets the fence filters, by interface index.
     interfaces: BTreeMap<u32, String>,
-    /// When other programs removed the fence.
+    /// The recent times at which other programs have removed the fence's nftables table.
     removals: Vec<Time>,
-    /// The running query for the VIPs whose fence is open, with the VIPs that it checks.
+    /// The pending query that asks the kernel for which VIPs the fence lets packets pass, with the
+    /// VIPs to check.
     check: Option<(Vec<VipIndex>, PendingReply)>,
     /// The request that installs the fence after another program has removed it.
     restoration: Option<PendingReply>,
     digests: Digests,
-    /// The comparison after lost events. It fails if the table has changed.
+    /// The pending comparison of the fence's table in the kernel with what the guard has written.
+    /// It runs after nftables events were lost, and fails if the table has changed.
     comparison: Option<PendingReply>,
-    /// When the guard last renewed the fence around the held VIPs.
+    /// When the guard last renewed the held VIPs' elements in the fence's nftables set `held`.
     renewed_at: Time,
     /// The last query has found that the fence's table does not exist.
     is_gone: bool,
 }
 
 impl Fence {
-    /// Opens the connection to the kernel. Nothing is changed yet.
+    /// Opens the netlink connection for the fence's nftables table, and schedules its installation.
+    /// Nothing is changed in the kernel yet.
     pub(crate) fn open(timing: Timing, name: TableName, renewer: Renewer, now: Time) -> Self {
         let requests = Requests::start("fence", Some(NETFILTER));
         let unreachable = requests
@@ -98,12 +104,13 @@ impl Fence {
         self.missing.is_none()
     }
 
-    /// Why there is no fence; `None` if there is one.
+    /// Why the fence's nftables table is not installed; `None` if it is.
     pub(crate) fn missing(&self) -> Option<&str> {
         self.missing.as_deref()
     }
 
-    /// When the guard should install the fence, for the first time or again.
+    /// When the guard should install the fence's nftables table, for the first time or again.
+    /// `None` if no installation is scheduled.
     pub(crate) fn install_at(&self) -> Option<Time> {
         self.install_at
     }
@@ -126,7 +133,8 @@ impl Fence {
         }
     }
 
-    /// Replaces the whole fence.
+    /// Writes the fence's whole nftables table for these VIPs and interfaces, and waits for the
+    /// kernel. If the kernel refuses it, another attempt is scheduled.
     pub(crate) async fn install(&mut self, vips: &[FencedVip], links: &[Link], now: Time) {
         let table = self.prepare_table(vips, links);
         match self.change(|_| table).await {
@@ -142,9 +150,9 @@ impl Fence {
         }
     }
 
-    /// Replaces the fence after another program has removed it, without waiting: the kernel is
-    /// still busy with that program's changes, and holds would end meanwhile. If the kernel
-    /// refuses, [`install_at`](Self::install_at) is due.
+    /// Writes the fence's nftables table again after another program has removed it. It doesn't
+    /// wait for the kernel, which is still busy with that program's changes: this node could lose
+    /// its VIPs meanwhile. If the kernel refuses, [`install_at`](Self::install_at) is due.
     pub(crate) fn restore(&mut self, vips: &[FencedVip], links: &[Link]) {
         let table = self.prepare_table(vips, links);
         self.restoration = Some(self.requests.send(table.encode()));
@@ -160,7 +168,8 @@ impl Fence {
         });
     }
 
-    /// Starts to compare the fence with the kernel's table, for [`was_removed`](Self::was_removed).
+    /// Starts to compare the fence's table in the kernel with what the guard has written.
+    /// [`should_reinstall_after_removal`](Self::should_reinstall_after_removal) reads the result.
     pub(crate) fn start_comparison(&mut self) {
         let digests = self.digests.clone();
         let name = self.table.name.clone();
@@ -185,8 +194,8 @@ impl Fence {
         self.table.install(vips, &names)
     }
 
-    /// Removes the fence around VIPs that this node does not hold any more. Does not wait for the
-    /// kernel.
+    /// Stops filtering the packets of VIPs that this node does not hold any more. Does not wait for
+    /// the kernel.
     pub(crate) fn remove_around(&mut self, vips: &[VipIndex]) {
         if let Some((checked, _)) = &mut self.check {
             checked.retain(|checked| !vips.contains(checked));
@@ -195,8 +204,8 @@ impl Fence {
             .send(self.table.release(&numbers(vips)).encode());
     }
 
-    /// Renews the `held` set for these VIPs if that is due, and starts a query for those whose
-    /// fence is open. Does not wait for the kernel.
+    /// Renews these VIPs in the fence's nftables set `held` if that is due, and asks the kernel for
+    /// which of them the fence lets packets pass. Does not wait for the reply.
     pub(crate) fn renew_around(&mut self, vips: Vec<VipIndex>, now: Time) {
         if !self.is_installed() || vips.is_empty() || self.check.is_some() {
             return;
@@ -216,8 +225,8 @@ impl Fence {
         self.check = Some((vips, self.requests.send(self.table.dump_open())));
     }
 
-    /// The result of the last check, if the kernel has answered: for which VIPs the fence is open,
-    /// and for which it is closed.
+    /// Takes the result of the last query of the fence: each checked VIP, with whether the fence
+    /// lets its packets pass. Empty until the kernel has replied.
     pub(crate) fn finished_check(&mut self) -> Vec<(VipIndex, bool)> {
         let (Some((vips, reply)), None) = (&mut self.check, &self.missing) else {
             return Vec::new();
@@ -294,8 +303,8 @@ impl Fence {
         false
     }
 
-    /// Makes a change of the table, and waits for the kernel. Fails if another program has removed
-    /// the table.
+    /// Applies the batch that `change` builds to the fence's nftables table, and waits for the
+    /// kernel. Fails if another program has removed the table.
     pub(crate) async fn change(&self, change: impl FnOnce(&Table) -> Batch) -> io::Result<()> {
         self.requests
             .send(change(&self.table).encode())

@@ -44,17 +44,19 @@ use chinthe_wire::seal::MAX_DATAGRAM;
 /// The family `netdev` lets the fence see all packets of an interface, ARP included.
 pub(super) const FAMILY: Family = Family::Netdev;
 
-/// The number of interfaces per chain. The kernel accepts less than `NFT_NETDEVICE_MAX`, which
-/// is 256.
+/// The maximum number of interfaces that one nftables base chain hooks into. The kernel accepts
+/// less than `NFT_NETDEVICE_MAX`, which is 256.
 const MAX_INTERFACES: usize = 250;
 
-/// A VIP can have a second element in the set `open`, its extension, with which the guard keeps the
-/// fence open for longer. Its key is the VIP's number with this bit set.
+/// The bit that turns a VIP's number into the key of its *extension*. The fence lets a VIP's
+/// packets pass while the nftables set `open` has either key. The guard writes the extension to let
+/// them pass for longer than the last advertisement allows.
 const EXTENSION: u32 = 1 << 31;
 
-/// The shortest time between two renewals of the set `held`. The lifetime of its elements includes
-/// this time, so they still outlast the addresses. Renewals are rare because each VIP needs a
-/// packet of its own. But every second lease renewal has one, so that a delayed packet stays within
+/// The shortest time between two renewals of the nftables set `held`, which has the VIPs that this
+/// node holds. The lifetime of its elements includes this time, so they still outlast the
+/// addresses. Renewals are rare because each VIP needs a packet of its own. But the set is renewed
+/// with every second renewal of the addresses, so that a delayed packet stays within
 /// `RULE_RENEWAL_TOLERANCE`.
 pub(super) const HELD_RENEWAL: Duration = Duration::from_millis(900);
 
@@ -65,18 +67,22 @@ const NEIGHBOUR_ADVERTISEMENT: [u8; 1] = [136];
 /// address.
 const TARGET_LINK_ADDRESS: [u8; 2] = [2, 1];
 
-/// What [`Table::install`] needs to know about a VIP.
+/// The addresses, interface and state of one VIP, from which [`Table::build_installation`] builds
+/// the fence's rules for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FencedVip {
     pub(crate) addresses: Vec<IpAddr>,
-    /// The name of the VIP's interface. Only beacons that leave there keep the VIP open.
+    /// The name of the VIP's interface, padded with zeros. The fence lets the VIP's packets pass
+    /// only while this node's multicast advertisements leave through that interface.
     pub(crate) interface: [u8; 16],
-    /// The MAC address of that interface.
+    /// The MAC address of the VIP's interface.
     pub(crate) mac: Mac,
-    /// How long the fence lets the VIP's packets pass without a beacon. `None` if this node doesn't
-    /// hold the VIP, which then needs no fence.
+    /// How long the fence lets the VIP's packets pass without another multicast advertisement
+    /// (beacon) of this node. `None` if this node doesn't hold the VIP, which then needs no fence.
     pub(crate) open_for: Option<Duration>,
-    /// The closed fence drops nothing, and a beacon opens it.
+    /// The fence drops none of this VIP's packets even while it is closed, because this node's
+    /// multicast advertisements don't leave the interface. The first advertisement that leaves
+    /// opens the fence.
     pub(crate) is_suspended: bool,
 }
 
@@ -89,8 +95,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Builds the batch that replaces the whole table, with hooks on `interfaces`. A VIP's number
-    /// in the table is its index in `vips`.
+    /// Builds the batch that replaces the fence's whole nftables table, with hooks on `interfaces`.
+    /// A VIP's number in the table is its index in `vips`.
     pub(super) fn install(&self, vips: &[FencedVip], interfaces: &[String]) -> Batch {
         let mut batch = Batch::replacement(
             FAMILY,
@@ -183,12 +189,13 @@ impl Table {
         }
     }
 
-    /// Removes the table, whether it exists or not.
+    /// Builds the batch that removes the fence's nftables table, whether it exists or not.
     pub(super) fn remove(&self) -> Batch {
         Batch::removal(FAMILY, &self.name)
     }
 
-    /// Adds VIPs to the set `held`, and lets the packets of each one pass for its given time.
+    /// Builds the batch that adds VIPs to the fence's set `held`, and lets the packets of each one
+    /// pass for its given time. VIPs are given by their number in the table.
     pub(crate) fn open(&self, vips: &[(u32, Duration)]) -> Batch {
         // Remove the VIPs from both sets first, because adding an existing element does not renew
         // its timeout.
@@ -199,8 +206,8 @@ impl Table {
         batch
     }
 
-    /// Keeps the fence open for each VIP for at least its given time, by replacing the VIP's
-    /// extension element.
+    /// Builds the batch that lets each VIP's packets pass the fence for at least its given time. It
+    /// replaces the VIP's second element in the set `open`, which only the guard writes.
     pub(crate) fn extend(&self, vips: &[(u32, Duration)]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(
@@ -239,15 +246,16 @@ impl Table {
         batch.add_elements("open", open);
     }
 
-    /// Closes the fence for these VIPs, so that the kernel drops their packets while they are in
-    /// `held`.
+    /// Builds the batch that closes the fence for these VIPs: the kernel drops their packets while
+    /// they are in the set `held`.
     pub(crate) fn close(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "open", &with_extensions(vips));
         batch
     }
 
-    /// Writes these VIPs into the set `held` again, without changing whether their fence is open.
+    /// Builds the batch that restarts the timeouts of these VIPs in the fence's set `held`. It
+    /// doesn't change whether their packets pass.
     pub(super) fn renew(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         remove_from(&mut batch, "held", vips);
@@ -261,7 +269,8 @@ impl Table {
         batch
     }
 
-    /// Removes the fence around VIPs that this node does not hold any more.
+    /// Builds the batch that stops filtering the packets of VIPs that this node does not hold any
+    /// more.
     pub(super) fn release(&self, vips: &[u32]) -> Batch {
         let mut batch = Batch::new(FAMILY, &self.name);
         // Leave the VIPs in `open`. Otherwise a packet could find its VIP in `held` before the
@@ -270,7 +279,8 @@ impl Table {
         batch
     }
 
-    /// A request for the VIPs whose fence is open. [`open_vips`] reads the reply.
+    /// A netlink request for the VIPs whose packets the fence lets pass. [`parse_open_vips`] reads
+    /// the reply.
     pub(super) fn dump_open(&self) -> Vec<u8> {
         nf_tables::dump_elements(FAMILY, &self.name, "open")
     }
@@ -333,7 +343,8 @@ fn with_extensions(vips: &[u32]) -> Vec<u32> {
         .collect()
 }
 
-/// Removes VIPs from a set, whether they are in it or not.
+/// Adds the changes to `batch` that remove these VIPs' numbers from an nftables set, whether they
+/// are in it or not.
 fn remove_from(batch: &mut Batch, set: &str, vips: &[u32]) {
     // Add the elements first, because the kernel refuses to remove one that does not exist.
     batch.add_elements(
@@ -353,15 +364,16 @@ fn add_hook(batch: &mut Batch, chain: &str, hook: u32, interfaces: &[String], ta
     batch.add_rule(chain, &Rule::new().jump(target));
 }
 
-/// Parses the kernel's reply to [`Table::dump_open`] into the numbers of the VIPs whose fence is
-/// open.
+/// Parses the kernel's reply to [`Table::open_vips_request`] into the numbers of the VIPs whose
+/// packets the fence lets pass.
 pub(super) fn open_vips(reply: &[Vec<u8>]) -> impl Iterator<Item = u32> {
     let keys = reply.iter().flat_map(|part| nf_tables::keys(part));
     keys.filter_map(|key| Some(u32::from_ne_bytes(*key.first_chunk()?) & !EXTENSION))
 }
 
-/// A rule that matches only the last datagram of a beacon, which is shorter than the full length. A
-/// beacon with many VIPs has many datagrams, and each would otherwise pass the rules of all VIPs.
+/// A rule that matches the last datagram of a beacon, which is the holder's multicast
+/// advertisement. Only that datagram is shorter than the full length. A beacon with many VIPs has
+/// many datagrams, and each would otherwise pass the rules of all VIPs.
 fn beacon() -> Rule {
     let full_length = (MAX_DATAGRAM + UDP_HEADER) as u16;
     let ports = beacon::PORT.to_be_bytes().repeat(2);
@@ -388,9 +400,10 @@ fn advertisement() -> Rule {
     icmp.bytes_are(Header::Transport, 0, &NEIGHBOUR_ADVERTISEMENT)
 }
 
-/// A rule with which a beacon that leaves through the interface of a held VIP renews it in the set
-/// `open`. It applies only while that set has the element `open`, so a beacon never reopens a fence
-/// that blocks the VIP.
+/// A rule that lets a held VIP's packets pass for another `timeout` when a beacon (multicast
+/// advertisement) leaves through its interface. It renews the VIP's `number` in the set `open`, but
+/// only while that set has the key given as `open`. So a beacon never reopens a fence that blocks
+/// the VIP.
 fn renew_open(number: u32, open: u32, vip: &FencedVip, timeout: Duration) -> Rule {
     // Test the set `open` first. Half of these rules are for extensions, which most VIPs don't
     // have, so they end at their first test.

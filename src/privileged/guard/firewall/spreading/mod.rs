@@ -18,25 +18,30 @@ use chinthe_core::guard::{Guard, GuardEvent, Part, Reached, Shares, VipIndex};
 use chinthe_core::{Mac, VipId};
 use chinthe_wire::spread_check::SMALL;
 
-/// How many large test datagrams each round sends to the peer. At a packet loss of 20 % a check
-/// then fails in one of ten million rounds.
+/// How many large test datagrams each attempt of the spread check sends to the peer. That check
+/// tests whether two nodes can pass a VIP's packets to each other. At a packet loss of 20 % it then
+/// fails in one of ten million attempts.
 const DATAGRAMS: usize = 4;
 
-/// Installs the rules that spread each VIP's clients over the nodes, and carries the spread check
-/// out. No method waits for the kernel.
+/// Installs the nftables rules that spread each VIP's clients over the nodes. Also runs the spread
+/// check, which tests with datagrams whether the nodes can pass packets to each other. No method
+/// waits for the kernel.
 pub(crate) struct Spreading {
     ports: Vec<ServedPorts>,
     rule_lifetime: Duration,
     shares: BTreeMap<VipId, Shares>,
-    /// A VIP has `active = "all"`, and the daemon has sent no shares yet. Until it does, the rules
-    /// of an earlier guard stay.
+    /// A VIP has `active = "all"`, and the daemon has not yet sent the nodes' shares of the
+    /// clients. Until it does, the rules of an earlier guard stay.
     awaits_shares: bool,
-    /// What the installed nftables table contains, so that it is built only after a change.
+    /// The VIPs from which the installed nftables table was built, so that it is built again only
+    /// after a change.
     installed: Vec<SpreadVip>,
     installed_nodes: BTreeSet<Mac>,
-    /// Shares, nodes or interfaces may have changed since the rules were last compared with them.
+    /// The nodes' shares of the clients, the nodes or the interfaces may have changed, so the
+    /// spreading rules may have to be rebuilt.
     pub(crate) is_outdated: bool,
-    /// The task that reads the replies of the latest round.
+    /// The task that reads which test datagrams have come back, for the latest attempt of the
+    /// spread check.
     pub(crate) round: Option<JoinHandle<Vec<GuardEvent>>>,
 }
 
@@ -67,7 +72,8 @@ impl Spreading {
         self.shares.entry(vip).and_modify(|known| *known = shares);
     }
 
-    /// Replaces the rules if their content has changed.
+    /// Replaces the nftables rules that spread clients over the nodes, if the VIPs, their shares or
+    /// the nodes have changed.
     pub(crate) fn install(&mut self, guard: &Guard, interfaces: &Interfaces, tables: &mut Tables) {
         if self.awaits_shares {
             return;
@@ -99,8 +105,10 @@ impl Spreading {
         }
     }
 
-    /// Renews the rules, sends the test datagrams of VIPs to their `peers`, and starts to read the
-    /// replies. VIPs with the same interface and peer share the datagrams of each IP version.
+    /// Starts an attempt of the spread check, which tests whether packets can be passed to another
+    /// node: sends the test datagrams of VIPs to their `peers`, and starts to read the replies.
+    /// Also renews the lifetime of the spreading rules. VIPs with the same interface and peer share
+    /// the datagrams of each IP version.
     pub(crate) fn check(
         &mut self,
         peers: &[(VipIndex, Mac)],

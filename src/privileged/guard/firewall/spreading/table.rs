@@ -42,10 +42,11 @@ const FRAGMENT: (u32, [u8; 2]) = (6, [0x3f, 0xff]);
 /// choose the same bucket.
 const SEED: u32 = 7780;
 /// How long an address stays in the set `reached` after a test datagram has come back: long enough
-/// for the guard's next round to find it.
+/// for the guard's next attempt of the spread check to find it.
 const REACHED: Duration = LEASE_RENEWAL.saturating_add(Duration::from_millis(400));
 
-/// What the spreading rules need to know about a VIP. It has shares only with `active = "all"`.
+/// The addresses and the interface of a VIP, and the nodes' shares of its clients, from which the
+/// spreading rules are built. It has shares only with `active = "all"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpreadVip {
     pub(super) addresses: Vec<IpAddr>,
@@ -70,8 +71,8 @@ pub(super) struct Link {
     pub(super) mac: Mac,
 }
 
-/// Builds the batch that replaces the spreading table. Its rules apply for `lifetime` unless a
-/// renewal follows.
+/// Builds the batch that replaces the nftables table that spreads the VIPs' clients over the nodes.
+/// Its rules apply for `lifetime` unless a renewal follows.
 pub(super) fn table(
     name: &TableName,
     vips: &[SpreadVip],
